@@ -1,1 +1,4 @@
-"""SQL over sealed history, and the tables of an export."""
+"""Analysis of the ledger's history: read-only SQL (`raftpay sql`) and export to Parquet files (`raftpay export`).
+
+Both read the sealed segments that `raftpay.history` writes, and query them with DuckDB. No node needs this package.
+"""

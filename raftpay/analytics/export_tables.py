@@ -1,8 +1,8 @@
-"""The tables of `raftpay export`: rows of one segment as Parquet files, one for each table and day.
+"""Converts the rows of one segment into the Parquet files of `raftpay export`, one file for each table and day.
 
-They are the views of `raftpay sql`, in types that every engine reads: no unsigned integers, times in microseconds with
-a zone (Spark refuses nanoseconds), metadata as a map. They have no column that a later row could change. New columns
-go at the end. analytics/export.py decides which rows are written, and where.
+The tables are the views of `raftpay sql`, in types that every engine reads: no unsigned integers, times in microseconds
+with a zone (Spark refuses nanoseconds), and metadata as a map. They have no column that a later row could change. New
+columns go at the end. export.py decides which rows are written, and where.
 """
 
 # ruff: noqa: S608  (only names of columns, numbers and paths of our own are put into SQL here)
@@ -31,7 +31,7 @@ from raftpay.ledger.system_rows import NoteDetails
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-# A segment takes a small part of this.
+# This is DuckDB's memory limit. One segment needs only a small part of it.
 _MEMORY_MAX: Final = "2GB"
 _DAY_NS: Final = 86_400 * 10**9
 _TIME: Final = "make_timestamp(timestamp // 1000)::TIMESTAMPTZ AS time, timestamp"
@@ -40,7 +40,7 @@ _HELD: Final = (
     "CASE WHEN kind = 'pending' THEN amount WHEN kind IN ('post', 'void', 'expiry') THEN -target_amount ELSE 0 END"
 )
 _ROWS: Final = "row >= {rows.start} AND row < {rows.stop}"
-# In the order of writing, so that readers find the account of every transfer, and the legs of every transaction.
+# Tables are written in this order, so that readers always find a transfer's accounts and a transaction's legs.
 _QUERIES: Final = {
     "accounts": (
         "SELECT row AS number, id, currency, code::INTEGER AS code, reference, flags::INTEGER AS flags, "
@@ -64,7 +64,8 @@ _QUERIES: Final = {
     ),
 }
 EXPORTED_TABLES: Final = tuple(_QUERIES)
-# An act is dated like the row before it, or 1970, and has its real time in its id. The first one opens their accounts.
+# The ledger stamps an audit event with the time of the previous row (or 1970), and keeps the real time in the event's
+# id. These statements restore the real times. The audit accounts are dated by the first audit event, which opened them.
 _REAL_TIMES: Final = (
     "UPDATE recent_transfers SET timestamp = split_part(id, ' ', 2)::BIGINT WHERE starts_with(id, 'act ')",
     "UPDATE recent_accounts SET created_at = (SELECT min(timestamp) FROM recent_transfers "
@@ -74,32 +75,34 @@ _REAL_TIMES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ExportLayout:
-    """What all files of one export have in common.
+    """The format options that all files of one export share."""
 
-    version: 1 lacks the columns from `is_internal` on, and dates acts as the ledger does.
-    internal: it has raftpay's own rows.
-    """
-
+    # Version 1 lacks the columns from `is_internal` on, and does not give audit events their real times.
     version: int
+    # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool
 
 
 @dataclass(frozen=True, slots=True)
 class DayFile:
-    """day: in UTC. rows: how many. data: the whole Parquet file."""
+    """One exported Parquet file, which holds the rows of one table for one UTC day."""
 
     table: str
     day: date
+    # The number of rows in the file.
     rows: int
     data: bytes
 
 
 def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
-    """The segment's first row and its first account that are dated `time` or later; its ends if there are none."""
+    """Return the numbers of the segment's first row and first account that are dated `time` or later.
+
+    If there is no such row or account, the number after the last one is returned instead.
+    """
     transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
     times = transfers.numbers["timestamp"].copy()
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
-        # A change to an account has its real time in its details.
+        # A row that records a change to an account keeps its real time in the JSON in its reference column.
         details = msgspec.json.decode(transfers.texts["reference"][place] or "{}", type=NoteDetails)
         times[place] = max(times[place], details.time)
     return _end(transfers, times, time), _end(accounts, accounts.numbers["created_at"], time)
@@ -111,9 +114,10 @@ def _end(columns: TableColumns, times: Numbers, time: int) -> int:
 
 
 def fingerprint(segment: SegmentColumns, *, rows_end: int, accounts_end: int) -> str:
-    """A hash of the segment's rows and accounts before these numbers, which stays the same while the segment grows.
+    """Hash the segment's rows before `rows_end` and its accounts before `accounts_end`.
 
-    Nanoseconds and balances make it stand for the earlier segments too. Exports store it, so it must never change.
+    The hash stays the same while the segment grows. It covers timestamps and running balances, so it identifies the
+    earlier segments too. Exports store the hash, so this function must never change.
     """
     found = hashlib.sha256()
     for columns, end, names in (
@@ -136,7 +140,10 @@ def day_files(
     accounts: range,
     layout: ExportLayout,
 ) -> Iterator[DayFile]:
-    """The files for these rows and accounts of the segment. ids, currencies: of all accounts. Raises StorageError."""
+    """Yield the export files for the given rows and accounts of a segment. Raises StorageError.
+
+    `ids` and `currencies` are those of all accounts in the ledger, indexed by account number.
+    """
     if rows or accounts:
         with _loaded([segment]) as connection:
             _load_older_accounts(connection, segment, ids, currencies)
@@ -148,7 +155,7 @@ def day_files(
 
 
 def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
-    """For each of these tables a file with its columns and no rows. Raises StorageError."""
+    """Yield, for each table, a Parquet file that has the table's columns and no rows. Raises StorageError."""
     with _loaded([]) as connection:
         for table in tables:
             _select(connection, table, layout, rows=range(0), accounts=range(0))
@@ -168,11 +175,12 @@ def _select(
 def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"]:
     duckdb = import_module("duckdb")
     offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
-    # One thread: a node may be running on this machine.
+    # DuckDB gets only one thread, because a node may be running on the same machine.
     config = {"threads": 1, "memory_limit": _MEMORY_MAX, "temp_directory": "", **offline}
     try:
         with closing(duckdb.connect(":memory:", config=config)) as connection:
-            # With statistics, DuckDB 2 marks a column as REQUIRED in those files in which it has no NULL.
+            # With this optimizer, DuckDB 2 marks a column as REQUIRED in files where it has no NULL, so the schemas of
+            # the files would differ.
             configure_connection(connection, "statistics_propagation")
             load_recent(connection, segments)
             for view in views(Path(), ()):
@@ -186,7 +194,7 @@ def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"
 def _load_older_accounts(
     connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
 ) -> None:
-    """Add the accounts of earlier segments that the rows name, without reading those segments."""
+    """Load the accounts that earlier segments opened and this segment uses, without reading those segments."""
     named = segment.moves.accounts
     older = named[named < segment.tables[ACCOUNTS.name].first].tolist()
     if older:
@@ -208,7 +216,7 @@ def day_of(time_ns: int) -> date:
 
 
 def _parquet(connection: "DuckDBPyConnection", query: str) -> bytes:
-    # In memory, so that a killed export leaves no copy of the ledger in the temporary folder.
+    # The file is written in memory, so that a killed export leaves no copy of the ledger in the temporary folder.
     with memory_file(b"") as path:
         connection.execute(f"COPY ({query}) TO {quoted(path)} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)")
         return Path(path).read_bytes()

@@ -1,9 +1,9 @@
-"""SQL over the history: read-only views on the files of an archive and on rows not sealed yet, without access to other
-files or the network.
+"""Runs read-only SQL queries over the ledger's history, both sealed segments and recent rows, for `raftpay sql`.
 
-DuckDB reads the Parquet files in place; the node may be running, because they never change. DuckDB may open no other
-file, and every query is inspected first: a COPY inside a WITH, or a function that runs a text as SQL, could otherwise
-overwrite the very files that it may open. So only the node types and table functions listed here are allowed.
+DuckDB reads the Parquet files in place. The node may be running, because these files never change. DuckDB may open no
+other file and has no network access. Every query is also inspected first: a COPY inside a WITH, or a function that runs
+a string as SQL, could otherwise overwrite the very files that DuckDB may open. So only the node types and table
+functions listed here are allowed.
 """
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here, and all of it only reads)
@@ -36,27 +36,26 @@ _MEMORY_MAX: Final = "2GB"
 _FETCHED_ROWS: Final = 1024
 _INTERRUPTED_EVERY_S: Final = 0.05
 
-# The query and statement nodes that a query may contain, and the functions that may stand for a table.
+# A query may contain only these kinds of syntax node, and may call only these table functions.
 _NODES: Final = ("SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE")
 _TABLE_FUNCTIONS: Final = ("range", "generate_series", "unnest", "repeat")
 
-Value = Any  # whatever a column of SQL holds
+Value = Any  # A value is whatever an SQL column can hold.
 Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
 class SqlResult:
-    """columns: their names. rows: in the order of the answer, fetched on demand."""
+    """The result of an SQL query: the column names, and an iterator that fetches the rows on demand."""
 
     columns: list[str]
     rows: Iterator[tuple[Value, ...]]
 
 
 def run_sql(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[SegmentColumns] = ()) -> SqlResult:
-    """Answers an SQL query about these segments, which are in the data directory `root`, and about `recent` ones, which
-    follow them and are in memory.
+    """Run an SQL query over the sealed segments in the data directory `root` and the `recent` rows in memory.
 
-    Raises QueryError if the query cannot be answered; the message has what DuckDB reported, or what is allowed. Raises
+    Raises QueryError if the query cannot be answered; the message has DuckDB's report, or says what is allowed. Raises
     CorruptionError if a segment's file cannot be read.
     """
     duckdb = import_module("duckdb")
@@ -66,14 +65,15 @@ def run_sql(root: Path, manifests: Sequence[Manifest], query: str, recent: Seque
     files = [str(root / name) for manifest in manifests for name in manifest.file_names]
     try:
         configure_connection(connection)
-        # From here on DuckDB can open no other file, and none of these settings can be changed. That comes before the
-        # query is parsed: DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
+        # From here on DuckDB can open no other file, and these settings cannot be changed. This must happen before the
+        # query is parsed, because DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
         connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
         connection.execute("SET enable_external_access = false")
         connection.execute("SET lock_configuration = true")
         tree = _parsed(connection, query)
         load_recent(connection, recent)
-        # First without the files, whose scans DuckDB 2.0 cannot describe in a plan. The types are the same.
+        # The views are first created without the Parquet files, because DuckDB 2.0 cannot serialize a query plan that
+        # scans them. The column types are the same either way.
         for view in (*views(root, ()), segments_view(manifests)):
             connection.execute(view)
         exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
@@ -85,7 +85,7 @@ def run_sql(root: Path, manifests: Sequence[Manifest], query: str, recent: Seque
 
 
 def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
-    """The query as DuckDB parses it. Raises QueryError unless it only reads."""
+    """Return DuckDB's syntax tree of the query. Raises QueryError unless the query is a single read-only SELECT."""
     found = ", ".join(statement.type.name for statement in connection.extract_statements(query))
     if found != "SELECT":
         raise QueryError(f"expected one SELECT, found {found or 'nothing'}: history is read-only")
@@ -117,8 +117,10 @@ def _as_utc(cell: Value) -> Value:
 
 
 def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> None:
-    """Make answers independent of this machine's time zone, and turn off the optimizer that merges equal parts of a
-    query: with it, DuckDB 2.0.1 sums the postings of all accounts under one of them.
+    """Make DuckDB's results independent of this machine's time zone, and turn off an optimizer that has a bug.
+
+    With `common_subplan`, DuckDB 2.0.1 sums the postings of all accounts under one of them. `also_off` names more
+    optimizers to turn off.
     """
     connection.execute("SET TimeZone = 'UTC'")
     connection.execute("SET Calendar = 'gregorian'")
@@ -128,7 +130,7 @@ def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> No
 
 
 def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) -> None:
-    """Create a table of recent rows for each kind of rows."""
+    """Create the DuckDB tables `recent_…` and fill them with the rows that are not sealed yet."""
     for table in TABLES:
         columns = ", ".join(("row BIGINT", *(f"{name} {kind}" for name, kind in column_types(table).items())))
         connection.execute(f"CREATE TABLE recent_{table.name} ({columns})")
@@ -139,9 +141,7 @@ def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumn
 
 
 def _interruptible(connection: "DuckDBPyConnection", act: Callable[[], Result]) -> Result:
-    """Run `act` in another thread, because DuckDB does not react to signals while it works. Ctrl-C then
-    interrupts it.
-    """
+    """Call a function in another thread, so that Ctrl-C can interrupt it: DuckDB ignores signals while it works."""
     with ThreadPoolExecutor(1) as beside:
         done = beside.submit(act)
         try:
@@ -155,8 +155,8 @@ def _interruptible(connection: "DuckDBPyConnection", act: Callable[[], Result]) 
 
 
 def _explained(error: Exception, files: Sequence[str], hint: str = "") -> QueryError | CorruptionError:
-    """Maps a DuckDB error to one of ours. files: those of the segments. hint: for the person asking."""
-    # After the first line the message may quote the query, which can contain anything.
+    """Convert a DuckDB error to CorruptionError if it names one of the segment `files`, or else to QueryError."""
+    # Only the first line is searched, because later lines may quote the query, which can contain anything.
     first = str(error).partition("\n")[0]
     if any(file in first for file in files):
         return CorruptionError(f"sealed history cannot be read: {first}. {DAMAGE_ADVICE}")
@@ -166,7 +166,7 @@ def _explained(error: Exception, files: Sequence[str], hint: str = "") -> QueryE
 
 
 def _check_only_reads(part: Value) -> None:
-    """part: of the query as DuckDB parsed it. Raises QueryError if it contains anything that is not allowed."""
+    """Raise QueryError if this part of a query's syntax tree has a node or table function that is not allowed."""
     if isinstance(part, list):
         for item in part:
             _check_only_reads(item)
@@ -194,7 +194,7 @@ def _rows(cursor: "DuckDBPyConnection", error: type[Exception], files: Sequence[
 
 
 def _distinct(names: Sequence[str]) -> list[str]:
-    """Makes column names unique: a second `id` becomes `id_2`."""
+    """Make column names unique: a second `id` becomes `id_2`."""
     seen: dict[str, int] = {}
     distinct: list[str] = []
     for name in names:

@@ -1,12 +1,13 @@
-"""Makes the times in an SQL query mean what was typed. sql.py calls this once the views exist.
+"""Rewrites an SQL query so that its times and time zones mean what the user typed. sql.py calls this module.
 
 The ledger's times are TIMESTAMP_NS in UTC, because DuckDB 1.4 has no type with both a zone and nanoseconds, and the
-transfers of one batch are a nanosecond apart. DuckDB does three things with that type that nobody expects:
-1. It refuses to compare it with `now()` or another TIMESTAMPTZ. These are cast to TIMESTAMP, which is exact in UTC.
-2. It drops the zone of a text that it reads as such a time. The text is rewritten in UTC.
-3. `time AT TIME ZONE 'Asia/Tokyo'` takes it for a time in Tokyo. That is refused.
+transfers of one batch are a nanosecond apart. DuckDB treats that type in three surprising ways:
 
-DuckDB's own parser and binder say where these occur. Any other query runs as it was typed.
+1. It refuses to compare it with `now()` or another TIMESTAMPTZ. We cast these to TIMESTAMP, which is exact in UTC.
+2. It drops the zone of a string that it converts to this type. We rewrite the string in UTC.
+3. In `time AT TIME ZONE 'Asia/Tokyo'` it takes the time for local time in Tokyo. We refuse the query.
+
+DuckDB's own parser and binder show where these cases occur. Any other query runs as it was typed.
 """
 
 import json
@@ -20,9 +21,9 @@ from raftpay.times import parse_time, utc_text
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-Node = dict[str, Any]  # Any: JSON, whose shape differs a little between releases of DuckDB
+Node = dict[str, Any]  # A node of DuckDB's JSON syntax tree, whose shape differs a little between releases.
 
-# A date and perhaps a time of day, in any form that DuckDB reads, followed by something other than UTC.
+# Matches a date, with an optional time of day, that is followed by a time zone other than UTC.
 _WITH_ZONE: Final = re.compile(r"\s*\d+([-/ \\])\d+\1\d++(?:[T ]+[\d:.]++)?+\s*+(?!(?:Z|UTC|[+-]00(?::?00)?)\s*$)\S")
 _ZONED_FUNCTIONS: Final = {
     *("now", "get_current_timestamp", "transaction_timestamp"),
@@ -32,7 +33,10 @@ _ZONED_TYPE: Final = re.compile(r"TIMESTAMPTZ|TIMESTAMP WITH TIME ZONE", re.IGNO
 
 
 def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
-    """The query to run in its place. tree: as `json_serialize_sql` gives it; it is changed. Raises QueryError."""
+    """Return the query, rewritten if DuckDB would otherwise mishandle its time zones. Raises QueryError.
+
+    `tree` is the query as `json_serialize_sql` returns it, and is modified in place.
+    """
     has_texts = any(map(_zoned_text, _nodes(tree)))
     if not has_texts and not any(map(_is_zoned, _nodes(tree))):
         return query
@@ -51,7 +55,7 @@ def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
 
 
 def _plan(connection: "DuckDBPyConnection", query: str) -> Node:
-    """The query with the type of each expression, or an error."""
+    """Return DuckDB's plan for the query as JSON, which has the type of each expression or else an error."""
     plan: Node = json.loads(connection.execute("SELECT json_serialize_plan(?::VARCHAR)", [query]).fetchall()[0][0])
     return plan
 
@@ -67,7 +71,7 @@ def _select_item(connection: "DuckDBPyConnection", expression: str) -> Node:
 
 
 def _nodes(part: object) -> Iterator[Node]:
-    """All objects in the JSON, each before those in it."""
+    """Yield every object in a JSON tree, parents before their children."""
     if isinstance(part, dict):
         yield part
         part = list(part.values())
@@ -76,7 +80,7 @@ def _nodes(part: object) -> Iterator[Node]:
             yield from _nodes(item)
 
 
-# ---- 1. values with a zone
+# ---- Case 1: values of the type TIMESTAMPTZ
 
 
 def _is_now(node: Node) -> bool:
@@ -84,20 +88,23 @@ def _is_now(node: Node) -> bool:
 
 
 def _is_zoned(node: Node) -> bool:
-    """Whether this node of a parsed query may make a TIMESTAMPTZ."""
+    """Return whether this node of a parsed query may produce a TIMESTAMPTZ."""
     if node.get("class") == "CAST":
         return bool(_ZONED_TYPE.search(json.dumps(node.get("type_expr") or node["cast_type"])))
     return _is_now(node) or str(node.get("function_name")).lower() in _ZONED_FUNCTIONS
 
 
 def _cast_zoned(tree: Node, cast: Node) -> None:
-    """Wraps the outermost of them in the cast. Inside AT TIME ZONE they stay, because their type is its direction."""
+    """Wrap each outermost TIMESTAMPTZ expression of the query in `cast`.
+
+    Operands of AT TIME ZONE are left alone, because their type decides the direction of the conversion.
+    """
     zoned = list(filter(_is_zoned, _nodes(tree)))
     for node in zoned:
         typed = {id(one) for part in _nodes(node) if part.get("class") == "CAST" for one in _nodes(part)}
         columns = (one for one in _nodes(node) if one.get("class") == "COLUMN_REF" and not _is_now(one))
         if node.get("function_name") == "timezone" and any(id(one) not in typed for one in columns):
-            # The column may be one of those whose type would change.
+            # AT TIME ZONE is applied to a column whose type our casts might change, so the query is left as it is.
             return
     inner = {id(one) for node in zoned for one in _nodes(list(node.values()))}
     for node in (node for node in zoned if id(node) not in inner):
@@ -106,11 +113,11 @@ def _cast_zoned(tree: Node, cast: Node) -> None:
         node.update(wrapped)
 
 
-# ---- 2. texts with a zone
+# ---- Case 2: string literals that name a time zone
 
 
 def _zoned_text(node: Node) -> str:
-    """The text, if this constant of a parsed query or of a plan looks like a time with a zone; otherwise ""."""
+    """Return the node's text if the node is a string constant that looks like a time with a zone, or else ""."""
     if node.get("type") != "VALUE_CONSTANT":
         return ""
     holder, key = _text_place(node)
@@ -123,19 +130,19 @@ def _text_place(constant: Node) -> tuple[Node, str]:
 
 
 def _casts(plan: Node) -> Iterator[tuple[Node, str]]:
-    """Each expression that is cast, and its new type as JSON."""
+    """Yield each expression that the query plan casts, together with its new type as JSON."""
     for node in _nodes(plan):
         if node.get("type") == "OPERATOR_CAST":
             yield node.get("child") or node["children"][0], json.dumps(node["return_type"])
 
 
 def _rewrite_texts(tree: Node, plan: Node) -> bool:
-    """Writes those in UTC whose zone would be dropped. Returns whether there were any."""
+    """Convert to UTC the time literals whose zone DuckDB would drop. Return whether any literal was changed."""
     uses: dict[str, set[str]] = {}
     types = {id(child): kind for child, kind in _casts(plan)}
     for node in filter(_zoned_text, _nodes(plan)):
         uses.setdefault(_zoned_text(node), set()).add(_use(types.get(id(node), "")))
-    # A text may become a time later, as a column or in a list.
+    # A string may also be cast to a time indirectly, after it has become a column or an item of a list.
     has_late_cast = any(
         _use(kind) in ("time", "date") and "VARCHAR" in json.dumps(child.get("return_type"))
         for child, kind in _casts(plan)
@@ -143,7 +150,7 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
     is_changed = False
     for node in filter(_zoned_text, _nodes(tree)):
         text = _zoned_text(node)
-        # The arguments of `range` are evaluated before there is a plan.
+        # A literal that is missing from the plan is an argument of `range`, which DuckDB evaluates before planning.
         found = uses.get(text, {"time"})
         if "date" in found or ("text" in found and ("time" in found or has_late_cast)):
             raise QueryError(f"the zone of {text!r} would be dropped here: write TIMESTAMPTZ before it, or use UTC")
@@ -166,7 +173,7 @@ def _utc_text(text: str) -> str:
         raise QueryError(str(error)) from error
 
 
-# ---- 3. AT TIME ZONE
+# ---- Case 3: the operator AT TIME ZONE
 
 
 def _check_conversions(plan: Node) -> None:

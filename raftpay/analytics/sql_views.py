@@ -1,6 +1,6 @@
-"""The views of `raftpay sql`, over the files of some segments and the tables `recent_…` that sql.py has loaded.
+"""Defines the views of `raftpay sql`, over the Parquet files of segments and the `recent_…` tables that sql.py loads.
 
-New columns come last, so that `SELECT *` keeps its order. Segments of older versions lack them, and give NULL.
+New columns go last, so that `SELECT *` keeps its order. In segments of older format versions they are NULL.
 """
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here)
@@ -49,10 +49,11 @@ _KIND: Final = (
     f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
     f"WHEN t.flags & {REVERSAL} != 0 THEN 'reversal' ELSE 'transfer' END"
 )
-# What changed hands: a pending transfer only reserves its amount, a void or an expiry only releases it.
+# The amount that changed hands is 0 for a hold, which only reserves money, and for a void or expiry, which releases it.
 _MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
 _LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed and column.since != CARDS_VERSION]
-# The columns of `transfers` for value dates, forced debits and holds that go on. Each follows from its row alone.
+# These columns of the `transfers` view describe value dates, forced debits, and holds that were adjusted or partly
+# captured. Each value is computed from its own row alone.
 CARD_COLUMNS: Final = {
     "value_date": "DATE '1970-01-01' + nullif(t.value_date, 0)::INTEGER",
     "is_forced": f"t.flags & {FORCED} != 0",
@@ -83,8 +84,8 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
             for manifest in manifests
             if table.name in manifest.tables
         ]
-        # By name, so that the widest type of a column wins: links once had 32 bits.
-        # A folder such as env=prod is not a column.
+        # Columns are matched by name, so that the widest type wins: `link` has 32 bits in old files. Hive partitioning
+        # is off, so that a folder named like env=prod does not become a column.
         options = "union_by_name = true, hive_partitioning = false"
         sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL BY NAME " if files else ""
         yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
@@ -98,15 +99,15 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)}, "
         "d.is_internal AND c.is_internal AS is_internal, "
         f"{', '.join(f'{value} AS {name}' for name, value in CARD_COLUMNS.items())} "
-        f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} d ON d.row = t.debit JOIN {MARKED_ACCOUNTS} c ON c.row = t.credit "
-        f"WHERE t.flags != {NOTE}"
+        f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} d ON d.row = t.debit "
+        f"JOIN {MARKED_ACCOUNTS} c ON c.row = t.credit WHERE t.flags != {NOTE}"
     )
     yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
     yield from _notes()
     yield from _holds()
     yield _accounts()
     yield _period()
-    # From the record of acts, where each is "NAME set_unit CODE DECIMALS".
+    # Units are read from the audit log, where each was recorded as "NAME set_unit CODE DECIMALS".
     yield (
         "CREATE OR REPLACE VIEW units AS SELECT split_part(reference, ' ', 3) AS currency, "
         "try_cast(split_part(reference, ' ', 4) AS INTEGER) AS decimals FROM transfers "
@@ -120,7 +121,10 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
 
 
 def _period() -> str:
-    """Return the view of the period lock, from the acts "NAME close_period DAY" and "NAME set_day_offset MINUTES"."""
+    """Return the SQL of the `period` view, which shows the last closed accounting day and the ledger's UTC offset.
+
+    Both are read from the audit events "NAME close_period DAY" and "NAME set_day_offset MINUTES".
+    """
     return (
         "CREATE OR REPLACE VIEW period AS SELECT "
         "max(try_cast(argument AS DATE)) FILTER (act = 'close_period') AS closed_through, "
@@ -135,18 +139,18 @@ def _later(name: str, default: int | str) -> str:
 
 
 def _json(text: str) -> str:
-    """A JSON object from its stored text, which is empty if it has no keys."""
+    """Return SQL that parses a text column as a JSON object. An object without keys is stored as an empty string."""
     return f"coalesce(nullif({text}, ''), '{{}}')::JSON"
 
 
 def _named(number: str, names: Iterable[IntEnum]) -> str:
-    """NULL for 0, which older rows have."""
+    """Return SQL that maps an enum's numbers to its names. The number 0, which older rows have, maps to NULL."""
     return f"CASE {number} {' '.join(f'WHEN {one.value} THEN {quoted(one.name.lower())}' for one in names if one)} END"
 
 
 def _notes() -> Iterator[str]:
     notes = f"t.flags = {NOTE}"
-    # Only the reference of a note is JSON, and the rows may be filtered late.
+    # The reference column holds JSON only in note rows, and DuckDB may parse it before it applies the WHERE clause.
     details = _json(f"CASE WHEN {notes} THEN t.reference END")
     yield (
         "CREATE OR REPLACE VIEW transactions AS SELECT t.id, t.link AS first_row, t.row - t.link AS legs, t.caller, "
@@ -169,7 +173,10 @@ def _notes() -> Iterator[str]:
 
 
 def _holds() -> Iterator[str]:
-    """A successor's id is that of its hold, a space and a number."""
+    """Yield the SQL of the views `hold_steps` and `holds`.
+
+    After an adjustment or a partial capture, a hold continues in a row whose id is the hold's id, a space and a number.
+    """
     yield (
         "CREATE OR REPLACE VIEW hold_steps AS SELECT split_part(h.id, ' ', 1) AS hold_id, t.* FROM transfers t "
         f"JOIN all_transfers h ON h.row = coalesce(t.target_row, t.row) WHERE h.flags & {PENDING} != 0"

@@ -1,11 +1,10 @@
-"""Reads the rows of one account from lookup files, within a piece of work of `Reading`. Called by account_history.py.
+"""Answers queries for the sealed rows of one account, such as a page of its statement. queries.py calls this module.
 
-`AccountPager` is the specification. native/paging.pyx does the same, and also writes rows straight into a reply when the query
-allows that (`RowQuery.names`).
+`AccountHistory` asks the account index (index/account_index.py) which segments to read, and splits the work into slices
+that are short enough for the event loop. `AccountPager` reads the rows from the segments' lookup files.
 
-Answers the queries on the sealed rows of one account. Called by queries.py.
-
-The index by account (index/account_index.py) chooses the segments, and a pager (account_history.py) reads them a slice at a time.
+`AccountPager` is also the specification of native/paging.pyx, which does the same in compiled code and can write rows
+straight into a reply when the query allows that (`RowQuery.names`).
 """
 
 from bisect import bisect_right
@@ -29,21 +28,27 @@ from raftpay.ledger.slices import Answer, Slices
 from raftpay.ledger.tables.holds import STATUS_NAMES, status_after
 from raftpay.ledger.types import TIME_MAX
 
-# The cells of a row in compiled code. The balances are those of the account that is asked for.
+# The compiled pager numbers the cells of a row in the order of `_CELLS`. The balances are those of the queried account.
 _BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
 _CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency", "pending_status"]
-# The fields of records that have another name than their cell.
+# Maps a field of a reply record to the row's cell, where the two names differ.
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
 
 
 class AccountPager:
-    """movements: reads the rows at some places of a segment. numbers: of segments, in the order of the answer."""
+    """Reads the rows of one account from lookup files. Its methods must be called within `ReadCache.do`.
+
+    `movements` is a function that reads the rows at given positions of a segment.
+    """
 
     def __init__(self, archive: Archive, movements: Callable[[int, Sequence[int]], list[LedgerRow]]) -> None:
         self._archive, self._movements = archive, movements
 
     def rows(self, account: int, query: RowQuery, looked_at_max: int, numbers: Iterable[int]) -> AccountRows:
-        """As SealedHistory.account_rows."""
+        """Return the account's rows that match the query, from the segments with these `numbers`, in that order.
+
+        At most `looked_at_max` rows are examined. The result says where to continue if rows remain.
+        """
         rows, looked_at = list[AccountRow](), 0
         for number in numbers:
             lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
@@ -61,7 +66,7 @@ class AccountPager:
         return AccountRows(rows, looked_at, None)
 
     def last_row(self, account: int, last: int, time: int, numbers: Iterable[int]) -> AccountRow | None:
-        """As SealedHistory.last_account_row."""
+        """Return the account's newest row before row `last` and not after `time`, in the segments `numbers`."""
         for number in numbers:
             lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
             place = _last_until(lookup, lookup.entries_between(lookup.entries(account), 0, last - first), time)
@@ -79,7 +84,7 @@ class AccountPager:
 
 
 def _last_until(lookup: LookupFile, entries: range, time: int) -> int | None:
-    """The place of the account's last row at or before `time`."""
+    """Return the position in the segment of the account's last row at or before `time`, or None if there is none."""
 
     def time_at(entry: int) -> int:
         return lookup.number("timestamp", lookup.entry_places(range(entry, entry + 1))[0])
@@ -87,7 +92,7 @@ def _last_until(lookup: LookupFile, entries: range, time: int) -> int | None:
     if lookup.header.is_ascending:
         count = bisect_right(entries, time, key=time_at)
         return lookup.entry_places(entries[count - 1 : count])[0] if count else None
-    # After an import dated before an expiry, a row's time says nothing about the rows before it.
+    # Imported transfers can put a segment's times out of order, so binary search would not work here.
     found = next((entry for entry in reversed(entries) if time_at(entry) <= time), None)
     return None if found is None else lookup.entry_places(range(found, found + 1))[0]
 
@@ -106,12 +111,12 @@ def _encoded_date(day: int) -> bytes:
 
 @lru_cache
 def _encoded_status(flags: int) -> bytes:
-    """Of a hold that a row with these flags has ended."""
+    """Return, as msgpack, the status that a hold has after a row with these flags has ended it."""
     return msgpack.encode(STATUS_NAMES[status_after(flags)])
 
 
 def _form_of(record: Struct) -> list[bytes | int]:
-    """How such a record is encoded: fixed bytes, and between them the numbers of cells."""
+    """Return a template for encoding such a record as msgpack: fixed bytes, alternating with indexes into `_CELLS`."""
     rest, form = msgpack.encode(record), list[bytes | int]()
     for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
         if (cell := _RENAMED.get(name, name)) in _CELLS:
@@ -121,20 +126,22 @@ def _form_of(record: Struct) -> list[bytes | int]:
     return [*form, rest]
 
 
-# The work of a slice. Each row may open the file of its target, which must not close the row's own (archive.py).
+# One slice of a query reads at most this many rows and segments. Each row may open the lookup file of the transfer that
+# it refers to, so the limit must stay below `Archive.open_max`, or the row's own file could be closed.
 _ROWS_PER_SLICE: Final = 48
 _SEGMENTS_PER_SLICE: Final = 24
 
-# Runs work that uses lookup files. Any: what the work returns.
+# A function that runs a callable with access to the lookup files, and returns the callable's result.
 Read = Callable[[Callable[[], Any]], Slices[Any]]
 
 
 class AccountHistory:
-    """The methods are those of SealedHistory."""
+    """Implements the two methods of `SealedHistory` that read the rows of one account."""
 
     def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
         self._sealed, self._index, self._read, self._pager = archive.sealed, archive.by_account, read, pager
-        # By segment, the earliest time of any row from there on. Unlike the times of imports, it ascends.
+        # For each segment, the earliest time of any row in it or in a later segment. These times ascend even if
+        # imported transfers are out of order, so they can be bisected.
         self._floors = np.empty(0, np.int64)
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
@@ -169,7 +176,10 @@ class AccountHistory:
     def _slice(
         self, account: int, numbers: range, scan: Callable[[Iterator[int]], Answer], is_end: Callable[[Answer], bool]
     ) -> Slices[tuple[Answer, range]]:
-        """What the scan finds in the account's first few of these segments, and those left unless that is the end."""
+        """Run `scan` on the first few of the segments `numbers` that have rows of the account.
+
+        Return its result and the segments that remain to be scanned, which are none if `is_end` accepts the result.
+        """
 
         def work() -> tuple[Answer, range]:
             chosen = self._index.segments_with(account, numbers)
@@ -182,14 +192,14 @@ class AccountHistory:
         return answer
 
     def _segments(self, account: int, first: int, last: int) -> range:
-        """Those with the rows [first, last), from the one on in which the account was opened."""
+        """Return the segments that hold the rows [first, last), except those older than the account."""
         sealed = self._sealed
         count = len(sealed)
         start = max(bisect_right(sealed.ends, first, 0, count), bisect_right(sealed.account_ends, account, 0, count))
         return range(start, bisect_right(sealed.firsts, last - 1, 0, count) if first < last else 0)
 
     def _end_until(self, time: int) -> int:
-        """The number after the last segment that has a row at or before this time."""
+        """Return the number after the last segment that has a row at or before `time`."""
         sealed = self._sealed
         if len(self._floors) != (count := len(sealed)):
             firsts, ends, times = (np.asarray(one[:count]) for one in (sealed.firsts, sealed.ends, sealed.time_mins))

@@ -1,13 +1,11 @@
-"""The segments of one data directory: sealing them, reopening them, adding those fetched from a peer.
+"""Manages the sealed segments of one data directory: seals new ones, reopens them, and adds those fetched from a peer.
 
-Only complete segments count, from the first one without a gap, each with the digest of the one before; other files are
-ignored. Derived files (lookup files, catalogs, runs of the index) are rebuilt if missing or corrupt. One thread seals;
-any thread may read meanwhile (queries.py) and sees the segments sealed before.
+A segment belongs to the archive only if it is complete and continues the hash chain from the first segment without a
+gap. Other files are ignored. Derived files (lookup files, catalogs and index runs) are rebuilt if they are missing or
+corrupt. One thread seals; any thread may read meanwhile (queries.py), and sees the segments that were sealed before.
 
-Derives from sealed segments what makes them quick to search: their lookup files and the runs of the index.
-
-`Archive` does that while a node runs. `derive_all` does it for a whole history on several threads, before an archive is
-opened: a restore would otherwise spend most of its time on it.
+`derive_all` builds the derived files of a whole history on several threads before the archive is opened, because a
+restore would otherwise spend most of its time on them.
 """
 
 from collections import OrderedDict
@@ -45,25 +43,24 @@ from raftpay.storage.snapshots import StateFile, encode_list
 
 
 class Archive:
-    """disk: the data directory. sealed: the segments. reading: all reads of derived files.
+    """The sealed segments in one data directory, together with their lookup files and indexes."""
 
-    indexes: `index`, of their keys, and `by_account`.
-    """
-
-    # How many segments one list covers, and one catalog.
+    # For each group of this many segments, the archive writes a file list (for snapshots) and a catalog (for startup).
     list_segments = 256
     index_type = KeyIndex
     by_account_type = AccountSegmentIndex
-    # Lookup files that stay open, at least; the others are opened on use, in a thread.
+    # At most this many lookup files stay open. Others are opened when they are needed, off the event loop.
     open_max = 64
-    # Whether compiled code reads the rows of accounts (account_history.py).
+    # Whether the rows of an account are read by compiled code instead of Python (account_history.py).
     is_compiled = native.IS_COMPILED
 
     def __init__(self, disk: Disk, cluster_id: str, store: TableStore | None, cache_bytes: int) -> None:
-        """Called by `open`."""
+        """Create an empty archive object. Use `Archive.open`, which also loads the segments."""
         self.disk = disk
         self.store: TableStore = store or ParquetStore()
+        # What is kept in memory about each sealed segment.
         self.sealed = SealedSegments()
+        # All reads of lookup files and indexes go through this cache.
         self.read_cache = ReadCache(cache_bytes)
         self.index = self.index_type(disk, self.read_cache, self._segment)
         self.by_account = self.by_account_type(disk, self.read_cache, self.sealed, self._moved)
@@ -73,7 +70,7 @@ class Archive:
         self._deriver = BackgroundDeriver(disk, self._chain_reader)
         self._genesis = genesis(cluster_id)
         self._opened: OrderedDict[int, LookupFile] = OrderedDict()
-        # Called with the name of each derived file that was found corrupt in use and rebuilt, in any thread.
+        # Called from any thread with the name of a derived file that a read found corrupt, once it is rebuilt.
         self.on_repaired: Callable[[str], None] = lambda name: None
         self.index.on_repaired = self.by_account.on_repaired = lambda name: self.on_repaired(name)
 
@@ -87,10 +84,10 @@ class Archive:
         cache_bytes: int = CACHE_BYTES,
         is_thorough: bool = False,
     ) -> Self:
-        """Opens what is sealed on this disk. store: one shared within the process; None makes a new one.
+        """Open the archive on this disk. `store` may be shared within the process; with None a new one is created.
 
-        is_thorough: look for the files of every segment. Otherwise catalogs are believed, and it is left to the running
-            node to notice that an older file is gone.
+        With `is_thorough`, the files of every segment are looked for. Otherwise the catalogs are trusted, and it is
+        left to the running node to notice that an older file is gone.
 
         Raises FormatVersionError, and CorruptionError for a segment that differs from what was sealed.
         """
@@ -100,7 +97,7 @@ class Archive:
             for name in disk.list(folder):
                 if name.endswith(".tmp"):
                     disk.remove(f"{folder}/{name}")
-            # A killed process may have renamed files without syncing the folder; from now on they are relied on.
+            # A killed process may have renamed files without syncing the folder, and we now rely on them.
             disk.fsync_folder(folder)
         run_steps(archive._start(is_thorough=is_thorough))
         archive.store.rest()
@@ -108,22 +105,22 @@ class Archive:
 
     @property
     def segments(self) -> int:
-        """How many segments are sealed, numbered from 0."""
+        """The number of sealed segments. Segments are numbered from 0."""
         return len(self.sealed)
 
     @property
     def files(self) -> list[StateFile]:
-        """All files of all segments."""
+        """The Parquet files of all sealed segments."""
         return [file for header in self.sealed.headers for file in header.files]
 
     def has(self, file: StateFile) -> bool:
-        """Whether it is one of `files`."""
+        """Return whether `file`, with this size and digest, belongs to a sealed segment."""
         return (header := self._header_of(file.name)) is not None and file in header.files
 
     @property
     def state_files(self) -> list[StateFile]:
-        """What a snapshot names: the lists, and the files of the segments that are in none yet."""
-        lists = self._lists  # Before the segments, which another thread may be adding to.
+        """The files that a snapshot refers to: the file lists, and the segment files that no list covers yet."""
+        lists = self._lists  # Read the lists before the segments, because another thread may be adding to both.
         rest = self.sealed.headers[len(lists) * self.list_segments :]
         return [*lists, *(file for header in rest for file in header.files)]
 
@@ -134,16 +131,16 @@ class Archive:
         while self._opened:
             self._opened.popitem()[1].close()
 
-    # ---- sealing
+    # ---- Sealing new segments
 
     def seal(self, rows: SegmentRows) -> Steps:
-        """Seal a complete segment of the ledger; it counts once the last step is done. If it is already sealed, only
-        compare.
+        """Write a complete segment of the ledger to disk. It becomes visible to readers after the last step.
 
-        Raises DiskFullError: nothing has changed, try again. CorruptionError: the sealed segment with that number
-        differs from the ledger's; the node must stop.
+        If the segment is already sealed, it is only compared. Raises DiskFullError if nothing has changed and the call
+        can be repeated. Raises CorruptionError if the sealed segment differs from the ledger's; the node must then
+        stop.
         """
-        self._deriver.stop()  # It may be writing files of the same names.
+        self._deriver.stop()  # Its threads may be writing files with the same names.
         segment = segment_of(rows)
         yield
         if segment.number < self.segments:
@@ -165,7 +162,7 @@ class Archive:
     def _seal_table(
         self, segment: SegmentColumns, manifest: Manifest, table: TableSchema, sealed: list[StateFile]
     ) -> Steps:
-        """Write the table's file and append it to `sealed`."""
+        """Write the Parquet file of one table, and append the file's description to `sealed`."""
         name = file_name(manifest, table.name)
         data = self.store.encode(segment.tables[table.name], chain.file_metadata(manifest))
         yield
@@ -185,7 +182,7 @@ class Archive:
         return self.sealed.headers[number - 1].manifest.digest if number else self._genesis
 
     def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
-        """Write the files derived from the segment, then let it count."""
+        """Write the segment's lookup file and index run, then make the segment visible to readers."""
         yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
         header = self._read_header(lookup_name(manifest))
         if self.index.segments == manifest.number:
@@ -200,7 +197,7 @@ class Archive:
             file.close()
 
     def _write_lists(self) -> Steps:
-        """List the files of each `list_segments` segments, and write their catalog, unless these are there."""
+        """Write the file list and the catalog for each full group of `list_segments` segments, unless they exist."""
         while (end := (len(self._lists) + 1) * self.list_segments) <= self.segments:
             part = slice(end - self.list_segments, end)
             group = self.sealed.headers[part]
@@ -219,7 +216,7 @@ class Archive:
         except CorruptionError:
             return False
 
-    # ---- segments found on disk
+    # ---- Loading segments that are already on disk
 
     def _start(self, *, is_thorough: bool) -> Steps:
         names = [name for name in self._names(chain.DERIVED_FOLDER) if not name.endswith(chain.LOOKUP_SUFFIX)]
@@ -241,15 +238,18 @@ class Archive:
         self.by_account.load(names, self.segments, digest_of)
 
     def _continues(self, catalog: Catalog) -> bool:
-        """Whether it is of the next segments. Its list shows that they were sealed here, with these files."""
+        """Return whether the catalog describes the next segments of the chain, and its file list is intact on disk.
+
+        The list shows that these segments were sealed on this node, with these files.
+        """
         is_next = catalog.manifest(0).previous == self._previous(self.segments)
         return is_next and len(catalog.summaries) == self.list_segments and self._is_here(catalog.listed)
 
     def take_in(self, *, waits: bool = True) -> Steps:
-        """Add the segments on disk that continue the chain, once they have been fetched.
+        """Add the segments that have been fetched from a peer and continue the chain. Other files are ignored.
 
-        waits: for all of them. Otherwise those that are still being derived are left to a later call.
-        Raises CorruptionError for one that differs from what was sealed. Files outside the chain are ignored.
+        Unless `waits` is set, segments whose derived files are still being written are left to a later call. Raises
+        CorruptionError for a segment that differs from what was sealed.
         """
         last = self._deriver.last
         end = (self.segments, self._previous(self.segments)) if last is None else (last.number + 1, last.digest)
@@ -267,8 +267,9 @@ class Archive:
         yield from self._write_lists()
 
     def take_in_fetched(self, *, waits: bool = True) -> Steps:
-        """Like `take_in`. If a file is corrupt, those that do not count yet are removed, so that they are fetched
-        again: no state needs them so far, and no scrub would repair them.
+        """Add fetched segments as `take_in` does, but if a file is corrupt, delete all segment files not yet added.
+
+        They are then fetched again. No state needs them so far, and the scrubber would not repair them.
         """
         try:
             yield from self.take_in(waits=waits)
@@ -305,10 +306,10 @@ class Archive:
     def _names(self, folder: str) -> list[str]:
         return [f"{folder}/{name}" for name in self.disk.list(folder)]
 
-    # ---- reading
+    # ---- Reading from lookup files
 
     def lookup(self, number: int) -> LookupFile:
-        """The open lookup file of a segment, for one piece of work of `reading`. Raises CorruptionError."""
+        """Return a segment's open lookup file, valid until `ReadCache.do` returns. Raises CorruptionError."""
         known = self._opened.get(number)
         if known is None:
             known = self._opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
@@ -332,7 +333,10 @@ class Archive:
         raise PageDamagedError(name, 0)
 
     def _moved(self, number: int) -> Numbers:
-        """The accounts that have rows in a segment. Off the event loop, and without holding up its reads."""
+        """Return the accounts that have rows in a segment.
+
+        This runs off the event loop, and bypasses the shared read cache so that it does not block queries.
+        """
         try:
             with closing(self._open(self.sealed.headers[number].manifest, ReadCache(0))) as lookup:
                 return lookup.moved()
@@ -342,39 +346,38 @@ class Archive:
             return moves.accounts.compress(moves.starts[:-1] < moves.starts[1:])
 
     def repair(self, damaged: PageDamagedError) -> None:
-        """Rebuild a lookup file now, in a piece of work of `reading`. Raises CorruptionError if the segment itself is
-        corrupt.
-        """
+        """Rebuild a damaged lookup file now, within `ReadCache.do`. Raises CorruptionError if the segment is bad."""
         self.read_cache.before_waiting()
         name, header = damaged.name, self._header_of(damaged.name)
         if header is None:
             raise damaged
         parts = encode_lookup(*self._segment(header.manifest.number), header.files)
         self._forget(header.manifest.number)
-        # A scrub may be rebuilding it too, in another thread and under the usual temporary name.
+        # The scrubber may be rebuilding the same file in another thread, so this write needs its own temporary name.
         aside = temporary_name(f"{name}.read")
         try:
             run_steps(publish(self.disk, aside, parts))
             put_in_place(self.disk, aside, name)
         except DiskFullError:
-            # A committed entry may need it, and cannot be refused. A scrub writes it once there is room.
+            # A committed log entry may need this file and cannot be refused, so keep the file in memory. The scrubber
+            # writes it once there is space.
             self._opened[header.manifest.number] = LookupFile(file_in_memory(name, parts), self.read_cache)
         else:
             self.on_repaired(name)
 
     def _forget(self, number: int) -> None:
-        """The next read opens the lookup file again."""
+        """Close the segment's lookup file, so that the next read opens it again."""
         if (known := self._opened.pop(number, None)) is not None:
             known.close()
 
     def _header_of(self, name: str) -> SegmentSummary | None:
-        """That of the segment which is in the name of this file."""
+        """Return the summary of the segment whose number is in this file name, or None if there is no such segment."""
         number = chain.number_in(name)
         return self.sealed.headers[number] if 0 <= number < self.segments else None
 
     def _segment(self, number: int) -> tuple[SegmentColumns, Manifest]:
         """Read a sealed segment. Raises CorruptionError, also if a file is missing."""
-        if number >= self.segments:  # During a start, the index may be ahead.
+        if number >= self.segments:  # During startup, the index may cover segments that are not loaded yet.
             raise CorruptionError(f"segment {number} is needed to rebuild the index, and has not been opened yet")
         manifest = self.sealed.headers[number].manifest
         for name in manifest.file_names:
@@ -382,10 +385,10 @@ class Archive:
                 raise CorruptionError(f"{name} is missing. {REBUILD_ADVICE}")
         return self._chain_reader.segment(manifest), manifest
 
-    # ---- repairing
+    # ---- Repairing damaged files
 
     def derived_of(self, number: int) -> Iterator[str]:
-        """The files that this node has derived from the segment and can rebuild, besides the index."""
+        """Yield the names of the files that this node has derived from a segment and can rebuild, except index runs."""
         manifest = self.sealed.headers[number].manifest
         yield lookup_name(manifest)
         if (number + 1) % self.list_segments == 0 and number < len(self._lists) * self.list_segments:
@@ -393,23 +396,24 @@ class Archive:
 
     @property
     def derived(self) -> list[str]:
-        """Those of all segments, and the index."""
+        """The names of all files that this node can rebuild from its segments, including the index runs."""
         names = [name for number in range(self.segments) for name in self.derived_of(number)]
         return names + [run.name for index in self.indexes for run in index.runs]
 
     def is_derived(self, name: str) -> bool:
-        """Whether it is one of `derived`."""
+        """Return whether `name` is a file that this node can rebuild from its segments."""
         if 0 <= (number := chain.number_in(name)) < self.segments:
             return name in self.derived_of(number)
         return any(run.name == name for index in self.indexes for run in index.runs)
 
     def index_of(self, name: str) -> RunSet:
-        """The index to which a run of this name belongs."""
+        """Return the index (by key or by account) that owns the run file with this name."""
         return self.by_account if segments_of(name, self.by_account.prefix) else self.index
 
     def rebuild_derived(self, name: str) -> Steps:
-        """Rebuild one of `derived`; of a long run of the index only a piece, and `index.work` does the rest. Raises
-        CorruptionError if a segment itself is corrupt.
+        """Rebuild a derived file from the segments. Raises CorruptionError if a segment itself is corrupt.
+
+        The rebuild of a large index run is only started here; `RunSet.work` finishes it.
         """
         header = self._header_of(name)
         if header is None:
@@ -457,17 +461,17 @@ class Archive:
         yield from self._rewrite_list(header.manifest.number // self.list_segments)
 
     def _rewrite_list(self, place: int) -> Steps:
-        """A list or its catalog is corrupt, or names a file that has been replaced by another."""
+        """Rewrite the file lists and catalogs from number `place` on, because one is corrupt or out of date."""
         self._lists = self._lists[:place]
         yield from self._write_lists()
 
 
-# Fewer are left to the archive, which derives what is missing when it is opened.
+# With fewer segments, threads are not worth starting: the archive derives missing files when it is opened.
 _PARALLEL_SEGMENTS_MIN: Final = 6
 
 
 def derive_all(root: Path, cluster_id: str) -> None:
-    """Write the derived files of all segments in a data directory that has none yet.
+    """Write the lookup files and the index for all segments in a data directory that has none yet, on several threads.
 
     Raises CorruptionError if a segment differs from what was sealed.
     """

@@ -1,8 +1,8 @@
-"""What describes a segment without its rows: its manifest, which links it to the one before, and its files.
+"""Defines a segment's manifest, which links it to the previous segment by hash, and the names of a segment's files.
 
 A segment is one Parquet file for each table that has rows in it. The file names contain the segment's number and the
-start of its digest, which covers the digest of the segment before: two nodes with a file of the same name have the same
-history up to there. Each file repeats the description in its metadata, so it can be read alone.
+start of its digest, which covers the digest of the previous segment. So two nodes that have a file of the same name
+have the same history up to there. Each file repeats the manifest in its metadata, so that it can be read alone.
 """
 
 import re
@@ -28,32 +28,34 @@ _NAME: Final = re.compile(
 
 
 class RowSpan(msgspec.Struct, frozen=True, array_like=True):
-    """The rows of one table in a segment: the first, and how many."""
+    """The range of rows that one table has in a segment, as the first row's number and a count."""
 
     first: int
     count: int
 
     @property
     def last(self) -> int:
-        """The number after the last row."""
+        """The number after the last row of the range."""
         return self.first + self.count
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a segment, wherever its files are. time: the ledger's at its end. spans: of all tables, in
-    their order. version: of its rows (ledger/row.py), and so of the format of its files.
-    """
+    """Describes one segment and its link in the hash chain, independently of where its files are."""
 
     number: int
+    # The ledger's time at the end of the segment.
     time: int
+    # The digest of the previous segment.
     previous: bytes
     digest: bytes
+    # The segment's rows in the tables of transfers, accounts and failed ids.
     spans: tuple[RowSpan, RowSpan, RowSpan]
+    # The version of the row format (ledger/row.py), which also decides the format of the files.
     version: int = FIRST_VERSION
 
     @property
     def rows(self) -> RowSpan:
-        """The transfers and expiries."""
+        """The segment's range of rows in the transfers table, which also holds the expiries of holds."""
         return self.spans[0]
 
     @property
@@ -66,12 +68,12 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def tables(self) -> list[str]:
-        """The tables that have rows in the segment, and therefore a file."""
+        """The names of the tables that have rows in the segment, and therefore a file."""
         return [name for name, span in zip(_TABLE_NAMES, self.spans, strict=True) if span.count]
 
     @property
     def file_names(self) -> list[str]:
-        """The names of all its files, sorted."""
+        """The names of the segment's Parquet files, sorted."""
         return sorted(file_name(self, table) for table in self.tables)
 
 
@@ -84,12 +86,12 @@ def manifest_of(segment: SegmentColumns, previous: bytes) -> Manifest:
 
 
 def lookup_name(manifest: Manifest) -> str:
-    """The name of the segment's lookup file."""
+    """Return the path of the segment's lookup file within the data directory."""
     return f"{DERIVED_FOLDER}/{_stem(manifest)}{LOOKUP_SUFFIX}"
 
 
 def lookup_of(name: str) -> str:
-    """The name of the lookup file that belongs to this file's segment."""
+    """Return the path of the lookup file for the segment that the Parquet file `name` belongs to."""
     stem = name.removeprefix(f"{FOLDER}/").rpartition("-")[0]
     return f"{DERIVED_FOLDER}/{stem}{LOOKUP_SUFFIX}"
 
@@ -99,12 +101,12 @@ def file_name(manifest: Manifest, table: str) -> str:
 
 
 def list_name(manifest: Manifest) -> str:
-    """Of the list of files that ends with this segment."""
+    """Return the path of the file list for the group of segments that ends with this one."""
     return f"{FOLDER}/{_stem(manifest)}{LIST_SUFFIX}"
 
 
 def catalog_name(manifest: Manifest) -> str:
-    """Of the catalog that ends with this segment."""
+    """Return the path of the catalog file for the group of segments that ends with this one."""
     return f"{DERIVED_FOLDER}/{_stem(manifest)}{_CATALOG_SUFFIX}"
 
 
@@ -113,7 +115,7 @@ def is_catalog(name: str) -> bool:
 
 
 def number_in(name: str) -> int:
-    """The number of the segment after which the file is named; -1 for other files."""
+    """Return the segment number in a file's name, or -1 if the file is not named after a segment."""
     digits = name.rpartition("/")[2].partition("-")[0]
     return int(digits) if name.startswith((FOLDER, DERIVED_FOLDER)) and digits.isdecimal() else -1
 
@@ -123,7 +125,7 @@ def _stem(manifest: Manifest) -> str:
 
 
 def segments_in(names: Iterable[str]) -> dict[int, dict[str, list[str]]]:
-    """The segment files among these names: by number, then by the digest in the name."""
+    """Group the segment files among `names` by segment number, and then by the digest in the name."""
     found: dict[int, dict[str, list[str]]] = {}
     for name in names:
         match = _NAME.fullmatch(name)
@@ -133,7 +135,7 @@ def segments_in(names: Iterable[str]) -> dict[int, dict[str, list[str]]]:
 
 
 def file_metadata(manifest: Manifest) -> dict[str, str]:
-    """The description of the segment in the metadata of each of its files."""
+    """Return the manifest as the key-value metadata that is stored in each of the segment's Parquet files."""
     said = {
         "raftpay_format": str(manifest.version),
         "segment": str(manifest.number),
@@ -147,7 +149,7 @@ def file_metadata(manifest: Manifest) -> dict[str, str]:
 
 
 def manifest_from_metadata(name: str, said: Mapping[str, str]) -> Manifest:
-    """The segment that a file belongs to by its own metadata. Raises CorruptionError, FormatVersionError."""
+    """Parse the manifest from a Parquet file's key-value metadata. Raises CorruptionError or FormatVersionError."""
     version = said.get("raftpay_format")
     if version is None:
         raise CorruptionError(f"{name}: is not a file of a raftpay segment, its metadata does not name one")

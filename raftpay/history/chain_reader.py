@@ -1,7 +1,7 @@
-"""Finds the segments on a disk that form a chain. Only reads, so the directory may belong to a running node.
+"""Finds and reads the segments on a disk that form a hash chain. It never writes, so the node may be running.
 
-A segment counts if all its files are there and it has the digest of the one before. The content of the files is trusted
-here; `Archive` and verification.py compare it with the digest.
+A segment belongs to the chain if all its files exist and it names the digest of the previous segment. Listing the chain
+trusts what the files say about themselves; `ChainReader.segment` checks the rows against the digest.
 """
 
 from bisect import bisect_left
@@ -32,26 +32,26 @@ NO_SUBSTITUTES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class ChainReader:
-    """The segment files in a data directory. store: decodes them."""
+    """Lists and reads the segments in a data directory, using `store` to decode their files."""
 
     def __init__(self, disk: Disk, store: TableStore) -> None:
         self._disk, self._store = disk, store
 
     def manifests(self, cluster_id: str) -> list[Manifest]:
-        """The manifests of all segments, from the first one up to the first gap."""
+        """Return the manifests of all segments, from the first one up to the first gap."""
         return list(self.manifests_after(0, genesis(cluster_id)))
 
     def manifests_after(self, number: int, previous: bytes) -> Iterator[Manifest]:
-        """The manifests that continue a chain of `number` segments, the last of which has the digest `previous`."""
+        """Yield the manifests that continue a chain of `number` segments whose last digest is `previous`."""
         names = self._disk.list(FOLDER)
-        # They are sorted, and begin with their segment's number.
+        # The names are sorted and begin with the segment's number, so bisection skips the earlier segments.
         lying = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
         while (manifest := self._next(lying.get(number, _NO_FILES), number, previous)) is not None:
             yield manifest
             number, previous = number + 1, manifest.digest
 
     def _next(self, found: dict[str, list[str]], number: int, previous: bytes) -> Manifest | None:
-        """The complete segment among these files that continues the chain."""
+        """Return the manifest of the complete segment among the `found` files that continues the chain, or None."""
         manifests = [
             manifest for names in found.values() if (manifest := self._manifest(names[0])).file_names == sorted(names)
         ]
@@ -62,14 +62,14 @@ class ChainReader:
         return manifests[0] if manifests else None
 
     def _manifest(self, name: str) -> Manifest:
-        """The segment as described by its lookup file, or else by its own file."""
+        """Return the manifest for a segment's file, from the lookup file if usable, or else from the file itself."""
         header = self.header(lookup_of(name))
         if header is not None:
             return header.manifest
         return manifest_from_metadata(name, self._store.about(name, read_whole(self._disk, name)))
 
     def header(self, name: str) -> LookupHeader | None:
-        """The header of a lookup file; None if the file is missing, corrupt, or a copy of another segment's."""
+        """Return a lookup file's header, or None if the file is missing, corrupt or another segment's."""
         if (file := try_open_derived(self._disk, name)) is None:
             return None
         try:
@@ -81,9 +81,10 @@ class ChainReader:
             file.close()
 
     def segment(self, manifest: Manifest, instead: Mapping[str, str] = NO_SUBSTITUTES) -> SegmentColumns:
-        """Read the segment. Raises CorruptionError if its files are unreadable or differ from what was sealed.
+        """Read all rows of a segment. Raises CorruptionError if its files are unreadable or differ from what was
+        sealed.
 
-        instead: file name -> where to read that file instead.
+        `instead` maps the name of a segment file to another file that is read in its place.
         """
         tables: dict[str, TableColumns] = {}
         for table, span in zip(tables_of(manifest.version), manifest.spans, strict=True):

@@ -1,12 +1,9 @@
-"""What sealing needs of a column of texts: all of it in one piece, and where each text ends.
+"""Represents a segment in memory as columns, and computes its digest and the account balances after each row.
 
-A column is a list of str or the compiled `native.Texts`, which is in one piece already.
+Sealed rows are final. If a hold ends later, or a transfer is refunded, a later row says so and this one never changes.
+The digest covers the values and not the bytes of a file, so two nodes that compress differently still agree on it.
 
-The content of a segment as columns, its digest, and the balances after each row.
-
-Everything here is final. How a pending transfer ends later, and how much of a transfer is sent back later, is told by
-later rows, never by changing this one. The digest covers the values, not the bytes of a file: two nodes whose column
-stores compress differently still agree on it. This module touches no files.
+A text column is a list of str, or the compiled `native.Texts`, which is stored in one buffer. This module does no I/O.
 """
 
 import hashlib
@@ -40,7 +37,7 @@ from raftpay.ledger.row import (
 )
 from raftpay.ledger.sealed_history import SegmentRows
 
-# Texts are created and copied this many at a time; each piece holds the interpreter for less than a millisecond.
+# Strings are created and copied this many at a time, so that each step holds the GIL for less than a millisecond.
 PIECE_ROWS: Final = 4096
 
 
@@ -49,35 +46,35 @@ def pieces_of(texts: Sequence[str]) -> Iterator[Sequence[str]]:
 
 
 def utf8_of(texts: Sequence[str]) -> bytes:
-    """All texts, one after the other."""
+    """Return all strings of a column, concatenated and encoded as UTF-8."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.utf8()
     return b"".join(["".join(piece).encode() for piece in pieces_of(texts)])
 
 
 def ends_of(texts: Sequence[str]) -> NDArray[np.int64]:
-    """Where each text ends in `utf8_of`."""
+    """Return the byte offset at which each string ends in the result of `utf8_of`."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return np.asarray(texts.ends())
     return np.fromiter(accumulate(len(text.encode()) for text in texts), np.int64, len(texts))
 
 
 def lengths_of(texts: Sequence[str]) -> NDArray[np.uint32]:
-    """How many characters each text has."""
+    """Return the number of characters in each string."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return np.asarray(texts.lengths()).view("<u4")
     return np.concatenate([np.empty(0, "<u4"), *(np.fromiter(map(len, piece), "<u4") for piece in pieces_of(texts))])
 
 
 def extremes_of(texts: Sequence[str], rows: slice) -> tuple[bytes, bytes]:
-    """The least and the greatest of these texts, as UTF-8, whose order is that of the characters."""
+    """Return the smallest and the largest string among `rows` as UTF-8, whose byte order is that of the characters."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.extremes(rows.start, rows.stop)
     return min(texts[rows]).encode(), max(texts[rows]).encode()
 
 
-# Little-endian on every machine, because they are hashed and written to files.
-Numbers = NDArray[Any]  # Any: of unsigned and signed integers of several widths, as Table.numbers says
+# Number columns are little-endian on every machine, because they are hashed and written to files.
+Numbers = NDArray[Any]  # The integer type depends on the column: see `TableSchema.numbers`.
 Ints = NDArray[np.int64]
 
 DIGEST_BYTES: Final = 32
@@ -87,27 +84,31 @@ _HEAD: Final = struct.Struct("<IQQ")
 
 @dataclass(frozen=True, slots=True)
 class TableSchema:
-    """A kind of sealed rows, numbered over the whole history. numbers: column -> numpy type."""
+    """The name and the columns of one table of sealed history. Its rows are numbered across all segments."""
 
     name: str
     texts: tuple[str, ...]
+    # Maps the name of each number column to its numpy type.
     numbers: dict[str, str]
 
 
-# The four balances of the debited account after the row, then those of the credited account.
+# These columns hold the four balances of the debited account after a row, then those of the credited account.
 BALANCES: Final = tuple(
     f"{side}_{balance}"
     for side in ("debit", "credit")
     for balance in ("debits_pending", "debits_posted", "credits_pending", "credits_posted")
 )
 _DTYPES: Final = {ACCOUNT: "<u4", UINT16: "<u2", INT64: "<i8"}
-# From this version on, accounts and failed ids have more columns. They follow rule 2 of ledger/row.py together with the
-# rows: a segment has the version only if one of its values needs it.
+# From this format version on, the tables of accounts and failed ids have more columns. As with the rows (rule 2 of
+# ledger/row.py), a segment gets this version only if one of its values needs it.
 CALLERS_VERSION: Final = 4
 
 
 def _accounts(version: int) -> TableSchema:
-    """As they were at the opening. first_row: the row before which it was opened."""
+    """Return the schema of the accounts table, which stores each account as it was when it was opened.
+
+    The column `first_row` has the number of the first transfer row after the opening.
+    """
     texts = ("id", "currency", "reference")
     numbers = {"code": "<u2", "flags": "<u2", "created_at": "<i8", "overdraft_limit": "<i8"}
     if version < CALLERS_VERSION:
@@ -116,22 +117,27 @@ def _accounts(version: int) -> TableSchema:
 
 
 def _failed(version: int) -> TableSchema:
-    """Ids refused because of the state at that moment, and their `Refusal`. They have no other trace."""
+    """Return the schema of the table of failed ids: transfers that the ledger refused, and that have no other record.
+
+    These are the refusals that depended on the ledger's state at that moment, such as insufficient funds.
+    """
     if version < CALLERS_VERSION:
         return TableSchema("failed", ("id",), {})
     return TableSchema("failed", ("id", "caller"), {"result": "<u2", "place": "<u2"})
 
 
 def sealed_columns(version: int) -> list[Column]:
-    """The columns of ledger/row.py that a segment of this version stores. What follows from other rows (ids of
-    accounts and targets, currencies) is left to readers: six texts per row would cost three times as much as two.
+    """Return the columns of ledger/row.py that a segment of this version stores.
+
+    Values that follow from other rows (account ids, target ids and currencies) are not stored, because six strings per
+    row would cost three times as much as two.
     """
     return [column for column in columns_of(version) if column.is_sealed]
 
 
 @cache
 def tables_of(version: int) -> tuple[TableSchema, TableSchema, TableSchema]:
-    """The tables of a segment whose rows have this version."""
+    """Return the schemas of the transfers, accounts and failed ids in a segment of this format version."""
     columns = sealed_columns(version)
     texts = tuple(column.name for column in columns if column.type == TEXT)
     numbers = {column.name: _DTYPES[column.type] for column in columns if column.type != TEXT}
@@ -142,13 +148,13 @@ def tables_of(version: int) -> tuple[TableSchema, TableSchema, TableSchema]:
     )
 
 
-# With every column that this release knows.
+# These schemas have every column that this release knows.
 TABLES: Final = tables_of(VERSIONS[-1])
 TRANSFERS, ACCOUNTS, FAILED = TABLES
 
 
 class SegmentDigest:
-    """The running hash of a segment: the segment before, its manifest, then its tables in the order of TABLES."""
+    """Computes a segment's SHA-256 from the previous digest, its version, number and time, and its tables."""
 
     def __init__(self, previous: bytes, *, version: int, number: int, time: int) -> None:
         self._hash = hashlib.sha256(previous + _HEAD.pack(version, number, time))
@@ -160,7 +166,7 @@ class SegmentDigest:
         self._hash.update(np.ascontiguousarray(column).data)
 
     def add_texts(self, texts: Sequence[str]) -> None:
-        """Adds the lengths, too, so that two different lists never hash alike."""
+        """Hash a column of strings, including their lengths, so that two different lists never give the same bytes."""
         self._hash.update(lengths_of(texts).data)
         self._hash.update(utf8_of(texts))
 
@@ -169,13 +175,13 @@ class SegmentDigest:
 
 
 def genesis(cluster_id: str) -> bytes:
-    """Stands in for the segment before the first. Depends on the cluster, so no two clusters share a chain."""
+    """Return the digest before the first segment. It depends on the cluster, so no two clusters share a chain."""
     return hashlib.sha256(f"raftpay archive of {cluster_id}".encode()).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class TableColumns:
-    """Consecutive rows of a table. texts, numbers: the table's columns, all of the same length."""
+    """Consecutive rows of one table, starting at row number `first`, stored as columns of equal length."""
 
     table: TableSchema
     first: int
@@ -192,7 +198,7 @@ class TableColumns:
 
     @property
     def last(self) -> int:
-        """The number after the last row."""
+        """The number after the last row that these columns hold."""
         return self.first + len(self)
 
     def add_to(self, digest: SegmentDigest) -> None:
@@ -204,8 +210,9 @@ class TableColumns:
 
 
 def _hashed(name: str, column: Numbers) -> Numbers:
-    """Hash links in 32 bits while they fit: segments were sealed that way before rows could have more, and a segment
-    must have the same digest on all nodes.
+    """Return a column in the form in which it is hashed: `link` is narrowed to 32 bits while its values fit.
+
+    Early releases stored `link` in 32 bits, and a segment must have the same digest on all nodes.
     """
     is_narrow = name == "link" and (not len(column) or column.max() < 2**31)
     return column.astype("<i4") if is_narrow else column
@@ -213,22 +220,23 @@ def _hashed(name: str, column: Numbers) -> Numbers:
 
 @dataclass(frozen=True, slots=True)
 class AccountMoves:
-    """Which rows moved which accounts.
+    """An index from each account to the rows of one segment that debit or credit it."""
 
-    accounts: each account that the rows name, once, ascending.
-    entries: ordered by account and row: 2 * row, plus 1 if the row credits the account. Rows count from 0.
-    starts: where each account's entries start, and at the end how many there are.
-    """
-
+    # Each account that the rows name, once, in ascending order.
     accounts: Numbers
+    # Sorted by account and row. An entry is twice the row's position in the segment, plus 1 for a credit.
     entries: Numbers
+    # The index at which each account's entries start, followed by the total number of entries.
     starts: Ints
 
 
 def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
-    """The moves of rows with these accounts. Only a note names one account twice."""
+    """Build the index from accounts to rows, given each row's debited and credited account.
+
+    Only a note row has the same account on both sides.
+    """
     count = len(debits)
-    # The entry in the lower half of each key, the account in the upper one.
+    # Each sort key has the account in its upper 32 bits and the entry in its lower 32 bits.
     keys = np.arange(2 * count, dtype="<u8")
     entries, accounts = keys.view("<u4").reshape(-1, 2).T
     accounts[::2], accounts[1::2] = debits, credits
@@ -238,10 +246,10 @@ def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
 
 
 def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> dict[str, Numbers]:
-    """The BALANCES columns of the rows.
+    """Compute the balances of both accounts after each row, and return them as the BALANCES columns.
 
-    numbers: the rows' flags, amount and target_amount. balances: those of `moves.accounts` before the first row
-        (balances_of). They are changed to those after the last one.
+    `numbers` has the rows' flags, amount and target_amount. `balances` has the balances of `moves.accounts` before the
+    first row (see `balances_of`), and is updated to the balances after the last row.
     """
     flags, amounts, target_amounts = (numbers[name] for name in ("flags", "amount", "target_amount"))
     after = np.empty((len(BALANCES), len(flags)), "<i8")
@@ -253,7 +261,7 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
     firsts, ends = moves.starts[:-1], moves.starts[1:]
     sides = ((pending, False), (posted, False), (pending, True), (posted, True))
     for place, (change, is_of_credit) in enumerate(sides):
-        # The running sum over all accounts may wrap; subtracting the sum before the account's first entry undoes that.
+        # The running sum over all accounts may overflow. Subtracting its value at an account's start undoes that.
         deltas = np.where(is_credit == is_of_credit, change[rows], 0)
         sums = np.cumsum(deltas)
         found = sums + np.repeat(balances[place] - sums[firsts] + deltas[firsts], ends - firsts)
@@ -264,7 +272,7 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
 
 
 def _changes(flags: Numbers, amounts: Ints, target_amounts: Ints) -> tuple[Ints, Ints]:
-    """What each row adds to (pending, posted): `raftpay.ledger.row.balance_change` for whole columns."""
+    """Return what each row adds to the pending and posted balances, as `balance_change` does for one row."""
     bits = flags.astype(np.int64)
     is_pending, is_ending = (bits & PENDING) != 0, (bits & (POST | VOID | EXPIRY)) != 0
     pending = np.where(is_pending, amounts, 0) - np.where(is_ending, target_amounts, 0)
@@ -274,12 +282,14 @@ def _changes(flags: Numbers, amounts: Ints, target_amounts: Ints) -> tuple[Ints,
 
 @dataclass(frozen=True, slots=True)
 class SegmentColumns:
-    """A segment as columns: its tables by name. number, time: as in SegmentRows. version: of its rows."""
+    """A whole segment in memory, with the columns of each of its tables."""
 
     number: int
+    # The ledger's time at the end of the segment.
     time: int
     tables: dict[str, TableColumns]
     moves: AccountMoves
+    # The version of the row format (ledger/row.py).
     version: int
 
     @property
@@ -292,12 +302,12 @@ class SegmentColumns:
 
     @property
     def ids(self) -> list[str]:
-        """Those of the transfers, then the failed ones."""
+        """All ids in the segment: first those of the transfers, then the failed ids."""
         ids = self.transfers.texts["id"]
         return joined_texts((ids, self.failed.texts["id"])) if len(self.failed) else ids
 
     def digest(self, previous: bytes) -> bytes:
-        """SHA-256 over all values. previous: the digest of the segment before, or `genesis`."""
+        """Return the SHA-256 of all values, chained to the `previous` segment's digest (or to `genesis`)."""
         digest = SegmentDigest(previous, version=self.version, number=self.number, time=self.time)
         for table in TABLES:
             self.tables[table.name].add_to(digest)
@@ -305,7 +315,7 @@ class SegmentColumns:
 
 
 def segment_of(rows: SegmentRows) -> SegmentColumns:
-    """A complete segment of the ledger as columns. May run in another thread while the ledger goes on."""
+    """Convert a complete segment of the ledger to columns. This may run in another thread while the ledger goes on."""
     has_callers = any(rows.accounts.callers) or any(rows.accounts.first_rows) or any(rows.accounts.metadata)
     has_callers = has_callers or any(refusal != NO_REFUSAL for refusal in rows.refusals)
     version = max(rows.cells.version, CALLERS_VERSION if has_callers else FIRST_VERSION)
@@ -342,10 +352,8 @@ def segment_of(rows: SegmentRows) -> SegmentColumns:
     return SegmentColumns(rows.number, rows.time, tables, moves, version)
 
 
-def _columns(
-    table: TableSchema, first: int, cells: dict[str, Any]
-) -> TableColumns:  # Any: texts or numbers, as the table says
-    """Those of the cells that the table has."""
+def _columns(table: TableSchema, first: int, cells: dict[str, Any]) -> TableColumns:
+    """Build the columns that the schema `table` names from `cells`, and ignore any other cells."""
     texts = {name: joined_texts(pieces_of(cells[name])) for name in table.texts}
     return TableColumns(
         table, first, texts, {name: _numbers(cells[name], kind) for name, kind in table.numbers.items()}
@@ -353,9 +361,9 @@ def _columns(
 
 
 def balances_of(accounts: Numbers, columns: Sequence[Ints]) -> Ints:
-    """The four balances of these accounts: debits pending and posted, credits pending and posted.
+    """Return the four balances of `accounts`: debits pending, debits posted, credits pending and credits posted.
 
-    columns: those of all accounts. Accounts past their end have 0.
+    `columns` has these balances indexed by account number. An account beyond the end of the columns has 0.
     """
     found = np.zeros((len(columns), len(accounts)), "<i8")
     known = np.searchsorted(accounts, len(columns[0]))
@@ -365,5 +373,5 @@ def balances_of(accounts: Numbers, columns: Sequence[Ints]) -> Ints:
 
 
 def _numbers(column: "array[int]", dtype: str) -> Numbers:
-    """The column itself if the machine stores it in that form, otherwise a copy."""
+    """Return the column as a numpy array of type `dtype`, without a copy if it is already stored that way."""
     return np.asarray(column).astype(dtype, copy=False)

@@ -1,6 +1,7 @@
-"""Derives the files of fetched segments on other threads, before it is their turn to count.
+"""Builds the lookup files and index runs of fetched segments on background threads, before the archive adds them.
 
-The thread that also verifies and merges could not keep up with the link. `Archive` then finds the files and uses them.
+The archive's own thread also verifies and merges, and could not keep up with the network. `Archive` later finds the
+finished files and uses them.
 """
 
 import os
@@ -19,14 +20,14 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk, RealDisk
 
 _PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-# Each holds a segment in memory. More would wait for the interpreter.
+# Each thread holds a whole segment in memory, and more threads would only wait for the GIL.
 _THREADS: Final = min(3, _PROCESSORS)
-# A start derives those that a stop has left, before the node listens.
+# The queue is kept short, because after a crash the node must derive the queued segments before it starts to listen.
 _WAITING_MAX: Final = 8
 
 
 def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest) -> None:
-    """Write the segment's lookup file and its run. Raises CorruptionError if it differs from what was sealed."""
+    """Write a segment's lookup file and index run. Raises CorruptionError if the segment is not as sealed."""
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
     segment = chain_reader.segment(manifest)
     run_steps(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
@@ -35,7 +36,7 @@ def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: M
 
 
 class BackgroundDeriver:
-    """The segments that are on disk and do not count yet, in order. A simulated disk gets no threads."""
+    """A queue of fetched segments whose lookup files and runs are being written. A simulated disk gets no threads."""
 
     def __init__(self, disk: Disk, chain_reader: ChainReader) -> None:
         self._disk, self._chain_reader = disk, chain_reader
@@ -47,9 +48,11 @@ class BackgroundDeriver:
         return self._waiting[-1][0] if self._waiting else None
 
     def ready(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
-        """Begins with these segments, which follow `last`, and takes out the first ones as they are derived.
+        """Queue `manifests`, which must follow `last`, and yield the queued segments in order as their files are
+        finished.
 
-        waits: for all. Otherwise only while there are too many. Raises what `derive` has raised for the next one.
+        With `waits`, wait for all segments; otherwise wait only while the queue is too long. An error of `derive` is
+        raised when its segment is next.
         """
         for manifest in manifests:
             if not isinstance(self._disk, RealDisk):
@@ -71,7 +74,7 @@ class BackgroundDeriver:
             yield manifest
 
     def stop(self) -> None:
-        """Forget the segments, and return when no thread writes any more."""
+        """Empty the queue, and return once no thread is writing any more."""
         if self._threads is not None:
             self._threads.shutdown(cancel_futures=True)
         self._threads = None

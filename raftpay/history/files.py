@@ -1,4 +1,4 @@
-"""Files of the archive: written whole (storage/atomic_files.py), then read back. This module does not know what they mean."""
+"""Writes the archive's files atomically (storage/atomic_files.py), and reads them back to verify them."""
 
 import errno
 import hashlib
@@ -15,9 +15,9 @@ _PART_BYTES: Final = 1 << 20
 
 
 def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
-    """Replace the file of that name by one with these parts.
+    """Atomically write `parts` to the file `name`, replacing any old file, then read the file back.
 
-    Raises as `write_file`, and CorruptionError where the file is not what was written.
+    Raises the errors of `write_file`, and CorruptionError if what is read back differs from what was written.
     """
     parts = list(parts)
     yield from write_file(disk, name, parts)
@@ -35,7 +35,7 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def parts_of(data: bytes) -> list[bytes]:
-    """The data in parts of a megabyte."""
+    """Split the data into parts of one megabyte."""
     return [data[offset : offset + _PART_BYTES] for offset in range(0, len(data), _PART_BYTES)]
 
 
@@ -44,13 +44,13 @@ def sha256(data: bytes) -> bytes:
 
 
 def state_file(disk: Disk, name: str) -> StateFile:
-    """Describes a file that is here."""
+    """Read a file from the disk and return its name, size and SHA-256."""
     data = read_whole(disk, name)
     return StateFile(name, len(data), sha256(data))
 
 
 def try_open_derived(disk: Disk, name: str) -> DiskFile | None:
-    """None if it is missing or cannot be opened, as after a copy by another user: it is made again then."""
+    """Open a file that can be rebuilt. Return None if it is missing or unreadable, as after a copy by another user."""
     try:
         return disk.open(name) if disk.exists(name) else None
     except StorageError as error:

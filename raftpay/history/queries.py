@@ -1,14 +1,10 @@
-"""Sums up the sealed rows that post, void, expire or reverse a row. Called by queries.py.
+"""Answers the ledger's queries about sealed rows from the archive's files. `SealedFiles` implements `SealedHistory`.
 
-A payment may be refunded in any number of parts, and each refund needs the sum of those before it. So the sums of rows
-with many are kept, and only newer rows are added. They are no part of the state: after a start each is computed once,
-from whole columns where the refunds are close together.
+Reading one row costs some ten microseconds and one to three pages. Ranges are read and filtered column by column.
+Queries run in short slices, and none waits for the disk on the event loop (index/read_cache.py). A corrupt lookup file
+is rebuilt from its segment once before a query fails.
 
-Answers the ledger's queries on sealed rows from files: implements `raftpay.ledger.sealed_history.SealedHistory`.
-
-A point read costs some ten microseconds and one to three pages of the file; ranges are read and filtered column by
-column. No slice waits for the disk (reading.py). A corrupt lookup file is rebuilt from its segment once before a query
-fails.
+`TargetSums` adds up the rows that *target* another row: those that post, void, expire or reverse it.
 """
 
 from array import array
@@ -43,12 +39,12 @@ from raftpay.ledger.sealed_history import (
 )
 from raftpay.ledger.slices import Slices
 
-# From so many targeting rows on, their sum is kept.
+# The total of a transfer's refunds is cached once there are at least this many of them.
 _MANY: Final = 4
 _FEW_ROWS: Final = 32
-# About 15 MB. The least recently used goes first.
+# This many cached totals take about 15 MB. The least recently used one is evicted first.
 _SUMS_MAX: Final = 65_536
-# The work of a slice: rows that the index has led to, or rows in a row.
+# Between two yields to the event loop, a query reads this many scattered rows, or scans this many consecutive ones.
 _SINGLE_ROWS: Final = 128
 _SCANNED_ROWS: Final = 16_384
 _COLUMNS: Final = ("link", "flags", "amount")
@@ -58,15 +54,22 @@ _Cells = list[tuple[int, ...]]
 
 
 class TargetSums:
-    """read: runs work that uses lookup files."""
+    """Adds up the sealed rows that post, void, expire or reverse a given transfer.
+
+    A payment may be refunded in any number of parts, and each refund needs the total of the earlier ones. So the totals
+    of transfers with many refunds are cached, and only newer rows are added. The cache is not part of the ledger's
+    state: after a restart each total is computed once, by scanning whole columns where the refunds are close together.
+
+    `read` runs a function that uses lookup files.
+    """
 
     def __init__(self, archive: Archive, read: Callable[[Callable[[], _Cells]], Slices[_Cells]]) -> None:
         self._archive, self._read = archive, read
-        # By row: the ordinal before which its sum is complete, and that sum.
+        # Maps a transfer's row to the ordinal up to which its total has been computed, and to that total.
         self._sums: OrderedDict[int, tuple[int, TargetTotals]] = OrderedDict()
 
     def of(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:
-        """As SealedHistory.targeting."""
+        """Total the rows before `end` that post, void, expire or reverse each of `rows`. Omit rows without any."""
         sealed, found = self._archive.sealed, dict[int, TargetTotals]()
         if not rows or min(rows) >= (end := min(end, sealed.end)):
             return found
@@ -87,7 +90,7 @@ class TargetSums:
         return found
 
     def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
-        """The quick way for rows that have about one targeting row each, or none."""
+        """Look up `rows` by the index's fast path. Return None if they have much more than one match each."""
         try:
             return self._archive.index.try_few(KeyKind.TARGET, PackedKeys.of_rows(rows), first, len(rows) + _MANY - 2)
         except CorruptionError:
@@ -115,7 +118,10 @@ class TargetSums:
         return found[row]
 
     def _add(self, found: dict[int, TargetTotals], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
-        """Adds those of the ordinals that target one of the rows. Two keys may share a fingerprint."""
+        """Read the rows at `ordinals`, and add to `found` those that target one of `rows`.
+
+        Each row must be checked, because two keys may share a fingerprint.
+        """
         for first in range(0, len(ordinals), _SINGLE_ROWS):
             if first:
                 yield
@@ -134,7 +140,11 @@ class TargetSums:
         return cells
 
     def _scan(self, found: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
-        """Adds those of the ordinals that target the row, up to the end of their first segment. Returns the next."""
+        """Scan consecutive `ordinals`, up to the end of their first segment, and add the rows that target `row` to
+        `found`.
+
+        Return the ordinal at which to continue.
+        """
         number, place = self._archive.sealed.place_of(ordinals.start)
 
         def scan() -> _Cells:
@@ -142,7 +152,7 @@ class TargetSums:
             places = range(place, len(lookup))[: len(ordinals)]
             links, flags, amounts = lookup.columns(places, _COLUMNS).values()
             are_its = (links == row) & (flags & TARGETED != 0)
-            # No overflow: reversals send back at most the amount of their target.
+            # The sum cannot overflow, because reversals return at most the amount of the original transfer.
             return [(len(places), int(np.bitwise_or.reduce(flags[are_its])), int(amounts[are_its].sum()))]
 
         ((count, flags, amount),) = yield from self._read(scan)
@@ -155,21 +165,21 @@ _OTHER_TEXTS: Final = [column for column in COLUMNS if column.name in TRANSFERS.
 _in_order: Final = itemgetter(*LedgerRow.__struct_fields__)
 _FILTERED: Final = ("flags", "timestamp", "code")
 _FEW: Final = 16
-# The work of a slice, a few milliseconds: rows that the index has led to.
+# A query yields to the event loop after reading this many rows, which takes a few milliseconds.
 _ROWS_PER_SLICE: Final = 64
 
 Answer = TypeVar("Answer")
 
 
 class SealedFiles:
-    """A SealedHistory over an archive. Used by one thread while another seals."""
+    """Implements the ledger's `SealedHistory` on an archive's files. One thread may use it while another seals."""
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._targets = TargetSums(archive, self._read)
         pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._movements)
         self._accounts = AccountHistory(archive, self._read, pager)
-        # A search with a limit of 0 reads ahead. The next one finds here what that was about, and its few rows.
+        # A search with a limit of 0 is a prefetch. Its key and rows are kept here for the search that follows.
         self._prefetched: tuple[object, list[LedgerRow] | None] = None, None
 
     @property
@@ -177,7 +187,7 @@ class SealedFiles:
         return self._archive.segments
 
     def _read(self, answer: Callable[[], Answer]) -> Slices[Answer]:
-        """answer: the only place where lookup files may be used."""
+        """Run `answer`, repairing any damaged lookup file that it meets. All reads of lookup files go through here."""
         return self._archive.read_cache.do(partial(self._repairing, answer))
 
     def _repairing(self, answer: Callable[[], Answer]) -> Answer:
@@ -191,7 +201,7 @@ class SealedFiles:
                 repaired.add(error.name)
                 self._archive.repair(error)
 
-    # ---- by id
+    # ---- Queries by id
 
     def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
         return self._archive.index.suspects(ids, segments=segments)
@@ -199,7 +209,7 @@ class SealedFiles:
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         archive = self._archive
         hits = yield from archive.index.find(KeyKind.ID, PackedKeys.of(ids), archive.sealed.ordinals)
-        # Each place with the ids that may be there.
+        # Group the ids by the position at which the index says that they may be.
         suspects: dict[int, list[str]] = {}
         for at, ordinal in hits:
             suspects.setdefault(ordinal, []).append(ids[at])
@@ -214,7 +224,7 @@ class SealedFiles:
         return found
 
     def _find_few(self, suspects: dict[int, list[str]]) -> dict[str, LedgerRow | FailedId]:
-        """In one piece of work, in however many segments they are."""
+        """Check a few candidate ids against the rows that the index points to, and return the real matches."""
         found: dict[str, LedgerRow | FailedId] = {}
         for ordinal, ids in suspects.items():
             number, place = self._archive.sealed.place_of(ordinal)
@@ -225,14 +235,14 @@ class SealedFiles:
         return found
 
     def _in_parts(self, ordinals: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
-        """The segments of these ordinals, ascending or descending, and the places there: enough for a slice each."""
+        """Split sorted ordinals into (segment number, positions) groups, each small enough to read without yielding."""
         for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
             places = [place for _, place in group]
             for first in range(0, len(places), _ROWS_PER_SLICE):
                 yield number, places[first : first + _ROWS_PER_SLICE]
 
     def _find_at(self, number: int, places: Sequence[tuple[int, str]]) -> dict[str, LedgerRow | FailedId]:
-        """Which of these ids are really in the segment. places: ascending."""
+        """Check ascending (position, id) candidates against one segment, and return the ids that are there."""
         end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
         self._archive.lookup(number).read_ahead([place for place, _ in places[:end]])
         there = self._archive.lookup(number).ids([place for place, _ in places[:end]])
@@ -244,7 +254,7 @@ class SealedFiles:
         return found
 
     def _failed(self, number: int, places: Sequence[tuple[int, str]]) -> Iterator[tuple[str, FailedId]]:
-        """The same for failed ids only. Their places come after those of the rows."""
+        """Yield the candidates that match a refused transfer's id. Such ids are numbered after the segment's rows."""
         lookup = self._archive.lookup(number)
         manifest = lookup.header.manifest
         for place, id_ in places:
@@ -255,11 +265,11 @@ class SealedFiles:
         number = self._archive.sealed.segment_of_row(row)
         return self._archive.lookup(number).id(row - self._archive.sealed.firsts[number])
 
-    # ---- by row
+    # ---- Queries by row number
 
     def end_before(self, time: int) -> Slices[int]:
         sealed = self._archive.sealed
-        # Before the search, because another thread may be sealing.
+        # Read these before the search, because another thread may be sealing a new segment.
         count, end = len(sealed), sealed.end
         if (number := sealed.first_until(time)) >= count:
             return end
@@ -274,7 +284,7 @@ class SealedFiles:
         return self._targets.of(rows, end=end)
 
     def _rows_among(self, number: int, places: Sequence[int]) -> list[LedgerRow]:
-        """Two keys may share a fingerprint, so it may even lead to a failed id."""
+        """Read the rows at `places`, skipping positions past the last row, which a hash collision may give."""
         lookup = self._archive.lookup(number)
         places = [place for place in places if place < len(lookup)]
         lookup.read_ahead(places)
@@ -319,8 +329,10 @@ class SealedFiles:
         return found[: query.limit]
 
     def _try_few(self, kind: KeyKind, keys: PackedKeys, first: int) -> list[LedgerRow] | None:
-        """The rows that `Index.try_few` leads to, ascending; None if they are many, or something is corrupt. Two keys
-        may share a fingerprint, so they may be any rows.
+        """Return the rows that the index's fast path finds for `keys`, ascending; None if they are many or a file is
+        corrupt.
+
+        Two keys may share a fingerprint, so the caller must check each row.
         """
         sealed = self._archive.sealed
         try:
@@ -332,7 +344,7 @@ class SealedFiles:
         return [row for row in rows if row is not None]
 
     def _row_at(self, number: int, place: int) -> LedgerRow | None:
-        """None if the place is after the segment's rows."""
+        """Read the row at `place` in a segment. Return None if the position is past the rows, among the failed ids."""
         lookup = self._archive.lookup(number)
         if place >= len(lookup):
             return None
@@ -367,7 +379,7 @@ class SealedFiles:
         return found
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[int, range]]:
-        """The segments with rows in the range, and the places of these rows, in the order asked for."""
+        """Yield each segment with rows in the query's range, and the positions of those rows, in the query's order."""
         sealed = self._archive.sealed
         if query.first >= min(query.last, sealed.end):
             return
@@ -397,13 +409,13 @@ class SealedFiles:
         return wanted
 
     def _movements(self, number: int, places: Sequence[int], ids: Sequence[str] | None = None) -> list[LedgerRow]:
-        """The rows at these places of a segment, ascending or descending. ids: theirs, if already read."""
+        """Read the rows at `places` of a segment, ascending or descending. Pass their `ids` if already read."""
         return list(map(LedgerRow, *_in_order(self._cells(number, places, _NUMBERS, ids)))) if places else []
 
     def _cells(
         self, number: int, places: Sequence[int], numbers: Sequence[str], ids: Sequence[str] | None = None
-    ) -> dict[str, Any]:  # Any: numbers or texts, as the column says
-        """The same by column: all texts, and these numbers."""
+    ) -> dict[str, Any]:
+        """Read the rows at `places` of a segment as columns: all text columns, and the named number columns."""
         lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
         if len(places) > _FEW:
             cells = {name: column.tolist() for name, column in lookup.columns(places, numbers).items()}
@@ -417,7 +429,7 @@ class SealedFiles:
         cells["target_id"] = [self._id_of_row(link) if flags & TARGETED else "" for flags, link in links]
         return cells
 
-    # ---- by account
+    # ---- Queries by account
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         return self._accounts.account_rows(account, query, looked_at_max=looked_at_max)

@@ -1,14 +1,13 @@
-"""Scrubbing sealed history: whether files still have the bytes that were read back when they were sealed.
+"""Verifies sealed history in two ways: file checksums for the scrubber, and a full audit for `raftpay check --deep`.
 
-The expected hash of each segment file is in memory (index/catalog.py); derived files have a crc
-in each page. The work comes in steps, for a thread off the event loop.
+`check_file` and `check_derived` test whether a file still has the bytes that were written. The expected hash of each
+segment file is in memory (index/catalog.py), and derived files have a crc in each page. Both work in steps, for a
+thread off the event loop.
 
-Verifies sealed history: the part of `raftpay check --deep` for one archive.
-
-For each segment in order it checks the link to the one before, the rows against the digest, and recomputes everything
-that follows from earlier rows: the balances after each row, what a target was, that transfers stay within one currency,
-that no id occurs twice, that transactions are whole and metadata is readable, that a hold goes on with its rest.
-It only reads, so the node may be running.
+`check_archive` checks each segment's link to the previous one and its rows against its digest. It also recomputes
+everything that follows from earlier rows: the balances after each row, the transfer that a row settles or reverses,
+that transfers stay within one currency, that no id occurs twice, that transactions are whole, that metadata is
+readable, and that a partly captured hold continues with the remainder. It only reads, so the node may be running.
 """
 
 import hashlib
@@ -47,9 +46,7 @@ from raftpay.storage.snapshots import LIST_SUFFIX, OpenFile, StateFile, decode_l
 
 
 def check_file(known: StateFile, open_file: OpenFile) -> Steps:
-    """Check a segment's file. Raises CorruptionError if it differs from what was sealed, StorageError if it is
-    missing.
-    """
+    """Check a segment's file. Raises CorruptionError if its bytes have changed, StorageError if it is missing."""
     file, digest = open_file(known.name), hashlib.sha256()
     try:
         size = file.size()
@@ -63,7 +60,7 @@ def check_file(known: StateFile, open_file: OpenFile) -> Steps:
 
 
 def check_derived(name: str, open_file: OpenFile) -> Steps:
-    """Check a derived file. Raises like `check_file`."""
+    """Check a lookup file, run, catalog or file list. Raises CorruptionError, or StorageError if it is missing."""
     file = open_file(name)
     try:
         if name.endswith(LIST_SUFFIX):
@@ -74,69 +71,68 @@ def check_derived(name: str, open_file: OpenFile) -> Steps:
         file.close()
 
 
-# Makes the fingerprints that compare ids. Its seed may be fixed: the archive was not written to defeat it.
+# Ids are compared by their hashes. The seed may be fixed, because nobody wrote the archive to defeat this check.
 _HASHER: Final = KeyHasher(0x5EED)
 _KINDS: Final = ("debits pending", "debits posted", "credits pending", "credits posted")
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentFinding:
-    """One segment. problems: empty if nothing is wrong. is_sealed: False if it is still in memory."""
+    """The result of checking one segment. `problems` is empty if nothing is wrong."""
 
     manifest: Manifest
     problems: list[str]
+    # False for a segment that is still only in memory.
     is_sealed: bool = True
 
 
 @dataclass(slots=True)
 class _EarlierRows:
-    """What is known of all rows before a segment. balances, currencies: by account number.
+    """What the check has gathered from all rows before the current segment."""
 
-    first_row: the number of the first row ever. debits, credits, amounts: of the rows, segment by segment.
-    captured: likewise, what a successor's hold had posted before it; 0 for other rows.
-    ids: all of them, in a few sorted parts.
-    """
-
+    # The four balances and the currency of each account, by account number.
     balances: list[Ints] = field(default_factory=lambda: [np.zeros(0, np.int64)] * 4)
     currencies: list[str] = field(default_factory=list)
+    # The number of the very first row.
     first_row: int = 0
+    # The accounts and the amount of every row, as one array per segment.
     debits: list[Numbers] = field(default_factory=list)
     credits: list[Numbers] = field(default_factory=list)
     amounts: list[Ints] = field(default_factory=list)
+    # For a row that continues a hold, the amount captured before it; 0 for other rows. There is one array per segment.
     captured: list[Ints] = field(default_factory=list)
+    # The hashes of all ids, in a few sorted arrays.
     ids: list[Fingerprints] = field(default_factory=list)
 
 
 def no_rows(_sealed: int) -> Iterable[SegmentColumns]:
-    """For callers that do not know the unsealed rows."""
+    """Return no segments. This is the default for callers that cannot supply the unsealed rows."""
     return ()
 
 
-# Another source of knowledge about a segment: takes its manifest and all balances after its rows, returns problems.
+# An additional check of a segment. It takes the manifest and all balances after the segment, and returns problems.
 CrossCheck = Callable[[Manifest, Sequence[Ints]], Iterable[str]]
 
 
 def no_cross_check(_manifest: Manifest, _closing: Sequence[Ints]) -> Iterable[str]:
-    """For callers without a witness."""
+    """Report no problems. This is the default for callers that have nothing else to compare a segment with."""
     return ()
 
 
 @dataclass(frozen=True, slots=True)
 class BalanceDifference:
-    """Balances of one kind that differ from what the sealed rows add up to. count: the number of accounts concerned.
-
-    account: the number of the first one; found: its balance; expected: by the rows.
-    """
+    """Reports that one kind of balance, in `count` accounts, differs from what the sealed rows add up to."""
 
     kind: str
     count: int
+    # The number of the first such account, its balance, and the balance that the rows give.
     account: int
     found: int
     expected: int
 
 
 def balance_differences(found: BalanceColumns, closing: Sequence[Ints]) -> Iterator[BalanceDifference]:
-    """How `found` differs from the balances after a segment. Both have the same number of accounts."""
+    """Yield the differences between `found` and a segment's `closing` balances, which cover the same accounts."""
     for kind, column, right in zip(_KINDS, found, closing, strict=True):
         wrong = np.flatnonzero(np.frombuffer(column, np.int64) != right)
         if len(wrong):
@@ -151,11 +147,10 @@ def check_archive(
     cross_check: CrossCheck = no_cross_check,
     unsealed: Callable[[int], Iterable[SegmentColumns]] = no_rows,
 ) -> Iterator[SegmentFinding]:
-    """Yields each segment as soon as it has been checked. After an unreadable one, the rest are only compared with
-    their digests.
+    """Check all segments in order, and yield the result for each as soon as it is known.
 
-    witness: asked about each segment whose balances are known. unsealed: given the number of sealed segments, returns
-        the rows after them.
+    After an unreadable segment, the rest are only compared with their digests. `cross_check` is called for each segment
+    whose balances are known. `unsealed` takes the number of sealed segments and returns the rows that follow them.
     """
     chain_reader, history, is_whole = ChainReader(disk, store), _EarlierRows(), True
     number, digest = 0, genesis(cluster_id)
@@ -179,7 +174,7 @@ def check_archive(
 
 
 def _file_problems(disk: Disk, chain_reader: ChainReader, manifest: Manifest) -> Iterator[str]:
-    """Whether the files still have the bytes that were read back when they were sealed here."""
+    """Yield a message for each file of the segment whose bytes have changed since it was sealed on this node."""
     header = chain_reader.header(lookup_name(manifest))
     for known in header.files if header is not None else ():
         digest = hashlib.sha256()
@@ -226,7 +221,7 @@ def _currency_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> It
 
 
 def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator[str]:
-    """Checks that a row that settles or reverses another has its accounts and states its amount."""
+    """Check that each row that settles or reverses a transfer repeats that transfer's accounts and amount."""
     flags = transfers.numbers["flags"].astype(np.int64)
     rows = np.flatnonzero(flags & TARGETED)
     targets = transfers.numbers["link"][rows].astype(np.int64)
@@ -246,7 +241,7 @@ def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator
 
 
 def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
-    """Checks that each row that leaves a hold open, and no other, is followed by a hold of the rest."""
+    """Check that each adjustment or partial capture, and no other row, is followed by a hold of the remainder."""
     flags, amounts, totals = numbers["flags"], numbers["amount"], numbers["hold_total"]
     is_part = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
     ends = np.flatnonzero(is_part | (flags & (ADJUST | VOID) == ADJUST | VOID))
@@ -264,7 +259,10 @@ def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> I
 
 
 def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
-    """Checks that each note of a transaction follows its legs, and that there are no others. No cut divides them."""
+    """Check that each transaction's closing row follows its legs, and that no other row claims to be a leg.
+
+    A transaction never spans two segments.
+    """
     ids, named = transfers.texts["id"], list(transfers.texts.get("transaction_id", ()))
     expected = [""] * len(named)
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
@@ -278,7 +276,7 @@ def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
 
 
 def _metadata_problems(segment: SegmentColumns) -> Iterator[str]:
-    """Searches and retries compare metadata as text, so it must have its one form."""
+    """Check that all metadata is JSON in canonical form, because searches and retries compare it as text."""
     for table in (segment.transfers, segment.tables[ACCOUNTS.name]):
         try:
             is_right = all(
@@ -291,7 +289,7 @@ def _metadata_problems(segment: SegmentColumns) -> Iterator[str]:
 
 
 def _picked(parts: Sequence[Numbers], rows: Ints) -> Ints:
-    """The values at these rows of a column that is stored in parts."""
+    """Return the values at `rows` of a column that is stored as several consecutive arrays."""
     ends = np.cumsum([len(part) for part in parts])
     of_part = np.searchsorted(ends, rows, side="right")
     found = np.zeros(len(rows), np.int64)
@@ -320,10 +318,10 @@ def _balance_problems(history: _EarlierRows, segment: SegmentColumns, count: int
 
 
 def _id_problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
-    """Whether an id of this segment occurred before, or occurs twice in it."""
+    """Yield a message if an id of this segment occurs twice in it, or occurred in an earlier segment."""
     ids = PackedKeys.of(segment.ids)
     hashes = np.sort(np.frombuffer(_HASHER.of(KeyKind.ID, ids), np.uint64)[ids.are_filled])
-    # Two different ids share a fingerprint once in some hundred thousand archives of ten million ids.
+    # A hash collision gives a false alarm only once in some hundred thousand archives of ten million ids.
     twice = int((hashes[1:] == hashes[:-1]).sum())
     for known in history.ids:
         twice += int((known[np.searchsorted(known, hashes).clip(max=len(known) - 1)] == hashes).sum())

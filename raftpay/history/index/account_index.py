@@ -1,10 +1,10 @@
-"""The index by account: which segments have rows of an account. Their lookup files then say which rows.
+"""The account index, which says which segments have rows of an account. Their lookup files then say which rows.
 
-Its runs have the form of runs.py. An entry is about one account and one *group* of 16 segments: in place of a
-fingerprint it has the account and the group's first segment, and in place of an offset a bit for each segment.
+Its runs have the format of runs.py. An entry is about one account and one group of 16 segments. In place of a
+fingerprint it has the account and the group's first segment, and in place of an offset it has a bit for each segment.
 
-No answer needs this index. A segment that no intact run covers may have rows of any account, and is asked itself. That
-goes for the newest few, and for all while `work` builds or repairs the runs.
+No query depends on this index. A segment that no intact run covers may have rows of any account, and is searched
+directly. That applies to the newest few segments, and to any segment while `work` builds or repairs its run.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,10 +26,13 @@ _SEGMENT_BITS: Final = 32
 
 
 class AccountSegmentIndex(RunSet):
-    """moved: reads the accounts that have rows in a segment; raises CorruptionError."""
+    """An index from an account to the segments that have rows of it.
+
+    `moved` is a function that returns the accounts with rows in a given segment, and may raise CorruptionError.
+    """
 
     prefix = "accounts"
-    # At most 32. Wider groups make the index smaller, and leave more segments without it.
+    # A group has this many segments, at most 32. Wider groups shrink the index, but leave more segments unindexed.
     width = 16
 
     def __init__(
@@ -39,7 +42,10 @@ class AccountSegmentIndex(RunSet):
         self._sealed, self._moved = sealed, moved
 
     def segments_with(self, account: int, numbers: range) -> Iterator[int]:
-        """Those of these segments, ascending or descending, that may have its rows. Within a piece of `ReadCache`."""
+        """Yield, in the given order, the segments among `numbers` that may have rows of the account.
+
+        Call this within `ReadCache.do`.
+        """
         for run in self.runs[:: numbers.step]:
             span = run.segments[:: numbers.step]
             start, stop = (max(0, (end - numbers.start) * numbers.step) for end in (span.start, span.stop))
@@ -73,13 +79,14 @@ class AccountSegmentIndex(RunSet):
             yield
         accounts, digest = np.flatnonzero(bits), self._sealed.headers[span[-1]].manifest.digest
         keys = accounts.astype(np.uint64) << np.uint64(_SEGMENT_BITS) | np.uint64(span[0])
-        # Nothing is hashed, so the seed says the width. With no ordinals, a merge leaves the bits as they are.
+        # This index hashes nothing, so the header's seed field stores the group width. Its base and end are 0, so that
+        # a merge does not shift the bit masks as it would shift offsets.
         return RunHeader(self.width, span[0], span[-1], digest, 0, 0, len(keys), 0, 0, {}), [
             IndexEntries(keys, bits[accounts])
         ]
 
     def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
-        """Merges come first, so that few files are open while a long history is indexed."""
+        """Choose the next task. Merges go before new runs, so that indexing a long history keeps few files open."""
         task, span = super()._next_task(fan_in), range(self.segments, self.segments + self.width)
         if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task

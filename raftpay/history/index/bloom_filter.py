@@ -1,10 +1,10 @@
-"""The Bloom filter of a run: rules out nearly all of the ids that are not in it.
+"""The Bloom filter of an index run, which rules out nearly all keys that are not in the run.
 
-A key sets eight bits in one block of 64 bytes. The last word of a block is the checksum of the others and of its place,
-so a block can be read and verified alone. It is never 0, which marks a block in memory as not read yet. Blocks ascend
-with the fingerprints; those of ids come first, and only they are kept in memory.
+A key sets eight bits in one block of 64 bytes. The last word of a block is a checksum of the other words and of the
+block's position, so a block can be read and verified alone. The checksum is never 0, which marks a block in memory as
+not read yet. Blocks are in the order of the fingerprints. The blocks for ids come first, and only they are cached.
 
-native/sealing_index.pxi does the same as `fill` and `sift`, and is used if it was built.
+native/sealing_index.pxi has compiled versions of `fill` and `sift`, which are used if they were built.
 """
 
 from array import array
@@ -20,12 +20,12 @@ from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES
 
 BLOCK_BYTES: Final = 64
 BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
-# An id that passes costs as much as a thousand that do not. Most runs are small, so they get more bits for each id, and
-# let 1 in 10,000 pass. Most ids are in a few large runs, which let 1 in 700 pass.
+# A false positive costs as much as a thousand negatives. Most runs are small, so they get more bits per id, for a false
+# positive rate of 1 in 10,000. Most ids are in a few large runs, whose rate is 1 in 700.
 _SMALL_IDS_MAX: Final = 1 << 22
 _IDS_PER_BLOCK_OF_SMALL: Final = 20
 _IDS_PER_BLOCK: Final = 32
-# Other keys are asked for seldom, so 1 in 25 may pass.
+# Keys other than ids are seldom searched for, so a false positive rate of 1 in 25 is acceptable.
 _OTHER_KEYS_PER_BLOCK: Final = 64
 WORDS: Final = 15
 _BITS_PER_KEY: Final = 8
@@ -36,11 +36,12 @@ Blocks = NDArray[np.uint32]
 
 
 class FilterShape(NamedTuple):
-    """first_page: of the filter in its file. salt: differs from file to file."""
+    """The size and position of a Bloom filter within the file of an index run."""
 
     id_blocks: int
     other_blocks: int
     first_page: int
+    # Seeds the checksums of the blocks, and differs from file to file.
     salt: int
 
     def block_of(self, fingerprint: int) -> int:
@@ -62,7 +63,7 @@ def _bits_of(fingerprint: int) -> int:
 
 
 def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int, int, int]) -> None:
-    """Sets the bits of these fingerprints. first: the number of the first of the blocks."""
+    """Set the Bloom filter bits for `hashes` in `blocks`, a part of the filter that begins at block number `first`."""
     id_blocks, other_blocks = np.uint64(shape[0]), np.uint64(shape[1])
     shares, state = hashes >> 31 & 0xFFFFFFFF, hashes.copy()
     numbers = np.where(hashes >> 63, id_blocks + (shares * other_blocks >> 32), shares * id_blocks >> 32)
@@ -87,9 +88,10 @@ def sift(
     memory: mmap | None,
     read: Callable[["array[int]"], bytes],
 ) -> "array[int] | None":
-    """Those of the places whose fingerprints may be in the run, in any order; None if a block is corrupt.
+    """Return the `places` (indexes into `hashes`) that pass the Bloom filter, in any order, or None if a block is
+    corrupt.
 
-    memory: keeps the first blocks, as many as fit. read: returns the blocks at these offsets of the file.
+    `memory` caches as many of the filter's first blocks as fit. `read` returns the blocks at given offsets of the file.
     """
     shape, held = FilterShape(*described), bytearray() if memory is None else memory
     numbers = [shape.block_of(hashes[place]) for place in places]

@@ -1,7 +1,8 @@
-"""What a node keeps in memory of each sealed segment: some 400 bytes, or 3 for every 1,000 rows.
+"""Holds what a node keeps in memory about each sealed segment: some 400 bytes, or 3 bytes for every 1,000 rows.
 
-A start must not open a file for each segment. So this knowledge is also written to a *catalog* whenever the archive
-lists the files of some segments. Catalogs are derived: without one, a start reads the lookup files of its segments.
+Startup must not open a file for each segment. So this information is also written to a *catalog* file whenever the
+archive writes the file list for a group of segments. If a catalog is missing, startup reads the lookup files of its
+segments instead.
 """
 
 from array import array
@@ -24,7 +25,7 @@ _LENGTH_BYTES: Final = 4
 
 
 class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
-    """A segment, and its files as they are on this disk."""
+    """A segment's manifest, and the names, sizes and digests of its files on this disk."""
 
     manifest: Manifest
     files: list[StateFile]
@@ -34,7 +35,7 @@ _decode: Final = msgspec.msgpack.Decoder(SegmentSummary).decode
 
 
 class SegmentSummaries(Sequence[SegmentSummary]):
-    """Kept encoded, which takes a fifth of the memory."""
+    """A sequence of segment summaries that is kept encoded as msgpack, which takes a fifth of the memory."""
 
     def __init__(self) -> None:
         self.encoded: list[bytes] = []
@@ -51,8 +52,9 @@ class SegmentSummaries(Sequence[SegmentSummary]):
 
 
 class Catalog(msgspec.Struct, frozen=True, array_like=True):
-    """A part of `SealedSegments`. listed: the list of the files of these segments."""
+    """The contents of a catalog file: the part of `SealedSegments` that describes one group of segments."""
 
+    # The file that lists the Parquet files of these segments.
     listed: StateFile
     summaries: list[bytes]
     columns: list[bytes]
@@ -66,7 +68,7 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
 
 
 def read_catalog(disk: Disk, name: str) -> Catalog | None:
-    """None if it is missing, corrupt or of another version."""
+    """Read a catalog file. Return None if it is missing, corrupt or of another format version."""
     if (file := try_open_derived(disk, name)) is None:
         return None
     try:
@@ -82,15 +84,17 @@ def read_catalog(disk: Disk, name: str) -> Catalog | None:
 
 
 class SealedSegments:
-    """All sealed segments, by number. One thread appends while others read: a segment counts once it is in `headers`.
+    """The in-memory summary of all sealed segments, as arrays indexed by segment number.
 
-    firsts, ends: its rows are [first, end). bases: its first ordinal (runs.py). account_ends: how many accounts were
-        opened until its end. time_mins: the earliest time of its rows. time_ends: the latest of any row until its end.
+    One thread appends while others read. A segment becomes visible when it is added to `headers`, which happens last.
     """
 
     def __init__(self) -> None:
         self.headers = SegmentSummaries()
         self._columns = tuple(array("q") for _ in range(6))
+        # For each segment: its rows are [first, end); base is its first ordinal (see runs.py); account_end is the
+        # number of accounts at its end; time_min is the earliest time of its rows; time_end is the latest time of any
+        # row up to its end.
         self.firsts, self.ends, self.bases, self.account_ends, self.time_mins, self.time_ends = self._columns
 
     def __len__(self) -> int:
@@ -122,11 +126,11 @@ class SealedSegments:
         return self.ends[len(self) - 1] if self else 0
 
     def segment_of_row(self, row: int) -> int:
-        """The number of the segment that has the row; 0 for rows before the first segment."""
+        """Return the number of the segment that holds a row, or 0 for a row before the first segment."""
         return max(0, bisect_right(self.firsts, row, hi=len(self)) - 1)
 
     def first_until(self, time: int) -> int:
-        """The number of the first segment with a row at or after this time; that of the next one if there is none."""
+        """Return the first segment with a row at or after `time`, or the number of segments if there is none."""
         return bisect_left(self.time_ends, time, hi=len(self))
 
     def ordinal_of(self, row: int) -> int:
@@ -134,13 +138,13 @@ class SealedSegments:
         return self.bases[number] + row - self.firsts[number]
 
     def place_of(self, ordinal: int) -> tuple[int, int]:
-        """The number of its segment, and its place among the rows and failed ids there."""
+        """Convert an ordinal (a count of all earlier rows and failed ids) to a segment number and a position in it."""
         number = bisect_right(self.bases, ordinal, hi=len(self)) - 1
         return number, ordinal - self.bases[number]
 
     @property
     def ordinals(self) -> range:
-        """Those of all segments."""
+        """The range of ordinals in use. Ordinals number the rows and failed ids of all segments consecutively."""
         if not self:
             return range(0)
         last = self.headers[-1].manifest
@@ -148,5 +152,5 @@ class SealedSegments:
 
 
 def _encoded(manifest: Manifest, files: list[StateFile]) -> bytes:
-    # A copy, because the encoder's result may keep the room that it has reserved.
+    # Copy the bytes, because the encoder's result may keep the spare capacity that it has allocated.
     return bytes(memoryview(msgspec.msgpack.encode(SegmentSummary(manifest, files))))

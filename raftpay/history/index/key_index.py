@@ -1,13 +1,13 @@
-"""The index of sealed history, on disk: from a key (keys.py) to the rows that have it.
+"""The on-disk index that maps a key, such as a transfer's id or reference (keys.py), to the sealed rows that have it.
 
-It is a log-structured merge tree. Each segment adds a run (runs.py), and run_set.py merges them, so there are about a
-dozen. In memory are their heads, and a cache (read_cache.py).
+The index is a log-structured merge tree. Each segment adds a run (runs.py), and run_set.py merges the runs, so there
+are about a dozen. Only their headers and a cache (read_cache.py) are in memory.
 
-An id is ruled out of a run by its bounds, or else by one block of its filter. The newest filters are the smallest, and
-are cached first: each costs the same read.
+An id is ruled out of a run by the run's smallest and largest ids, or else by one block of its Bloom filter. The newest
+filters are cached first, because they are the smallest and each filter saves the same one read.
 
-A corrupt run is rebuilt from its segments by `work`. Until then, a read that meets the damage goes through the segments
-itself. One thread adds and works; reads come in slices, from any other.
+`work` rebuilds a corrupt run from its segments. Until then, a read that meets the damage searches those segments
+directly. One thread adds and merges runs, while any other thread may read.
 """
 
 import mmap
@@ -44,25 +44,26 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.overlay import file_in_memory
 
-# The work of a slice, a few milliseconds: keys asked of the filters, and keys looked up in the trees.
+# A query yields to the event loop every few milliseconds: after testing this many keys against the Bloom filters, or
+# looking up this many in the B-trees.
 _SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
 _SORTED_MIN: Final = 512
 _SAMPLED: Final = 32
-# Merges keep up with sealing if each entry pays for being written and read back at this many levels.
+# Each new entry pays for the work of merging it through this many levels, so that merges keep up with sealing.
 _LEVELS: Final = 8
 
 Found = TypeVar("Found")
-# Reads a segment by its number. Raises CorruptionError.
+# A function that reads a segment by its number. It may raise CorruptionError.
 ReadSegment = Callable[[int], tuple[SegmentColumns, Manifest]]
 
 
 class KeyIndex(RunSet):
-    """The runs of keys. They cover every segment that counts."""
+    """An index from keys, such as ids and references, to sealed rows. It covers every segment of the archive."""
 
     prefix = IDS
-    # A node that restarts applies the entries of the newest segments again, and would find each id in a run that it
-    # cannot skip.
+    # The runs of this many newest segments are not merged. A restarting node applies the log entries of those segments
+    # again and must skip their runs; in a merged run it would find every id that it is about to add.
     unmerged = 4
 
     def __init__(self, disk: Disk, read_cache: ReadCache, source: ReadSegment) -> None:
@@ -71,22 +72,23 @@ class KeyIndex(RunSet):
         self.hasher = KeyHasher(disk.random_u32() << 32 | disk.random_u32())
         self._bounds: Bounds = {}
 
-    # ---- reading
+    # ---- Searching the index
 
     def suspects(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
-        """The ids that may be in the first so many segments."""
+        """Return the ids that the Bloom filters cannot rule out of the first `segments` segments."""
         packed = PackedKeys.of(ids)
         places = places_within(packed, None, self._bounds)
         if not places:
             return []
         hashes = self.hasher.of(KeyKind.ID, packed)
         if len(places) >= _SORTED_MIN:
-            # In the order of the filters, so that neighbours share a read.
+            # Sort the ids into the order of the filter's blocks, so that neighbouring ids share a disk read.
             unsorted = np.asarray(places)
             places = array("q", unsorted[np.asarray(hashes)[unsorted].argsort()].tobytes())
 
         def sift(some: "array[int]", run: IndexRun) -> "array[int]":
-            # Bounds rule out no random ids. If a few are all within them, they are not worth asking for the others.
+            # A run's smallest and largest id cannot rule out random ids. If a sample lies entirely between them, skip
+            # that test for the other ids.
             if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
                 return run.sift(hashes, some)
             return run.sift(hashes, places_within(packed, some, run.head.bounds))
@@ -101,9 +103,10 @@ class KeyIndex(RunSet):
     def find(
         self, kind: KeyKind, keys: PackedKeys, among: range, count: int | None = None
     ) -> Slices[list[tuple[int, int]]]:
-        """The place of each key with each of these ordinals that its fingerprint leads to.
+        """Look up several keys. Return pairs of a key's position in `keys` and an ordinal in `among` that may have the
+        key.
 
-        count: only the first so many of each key in each run.
+        `count` limits the matches for each key in each run.
         """
         hashes = self.hasher.of(kind, keys)
 
@@ -124,7 +127,7 @@ class KeyIndex(RunSet):
         return found
 
     def walk(self, kind: KeyKind, key: str | PackedKeys, among: range, count: int) -> Slices[list[int]]:
-        """The first so many of these ordinals, ascending or descending, that the key's fingerprint leads to."""
+        """Return the first `count` ordinals in `among`, ascending or descending, whose rows may have the key."""
         hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
         (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
 
@@ -136,13 +139,15 @@ class KeyIndex(RunSet):
         return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
 
     def try_few(self, kind: KeyKind, keys: PackedKeys, first: int, count_max: int) -> list[int] | None:
-        """What a few keys lead to, at least from the ordinal `first` on, within one piece of work of `ReadCache`. None if
-        that is more than so many, or a filter is corrupt. Raises PageDamagedError. Damage is left to `find` and `walk`.
+        """Quickly look up a few keys, and return the ordinals that may have them, at least those from `first` on.
+
+        Return None if there are more than `count_max`, or if a Bloom filter is corrupt. Call this within
+        `ReadCache.do`. Raises PageDamagedError without starting a repair, which is left to `find` and `walk`.
         """
         hashes, found, is_whole = self.hasher.of(kind, keys), list[int](), True
         for run in self.runs:
             if run.head.end > first:
-                # Most of what is searched for is in the oldest run, and a block of its filter costs as much as a leaf.
+                # Most keys are in the oldest run, and its filter costs as much to read as a leaf, so skip the filter.
                 ordinals = run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0)
                 is_whole &= ordinals is not None
                 found += ordinals or ()
@@ -153,7 +158,10 @@ class KeyIndex(RunSet):
         return found
 
     def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
-        """What the runs say that begin within the first so many segments, in any order."""
+        """Call `ask` on each run that begins within the first `segments` segments, and return all results in any order.
+
+        If a run is damaged, its segments are searched directly.
+        """
 
         def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
             found, unread = list[Found](), list[IndexRun]()
@@ -177,16 +185,16 @@ class KeyIndex(RunSet):
         return found
 
     def _ask_segment(self, ask: Callable[[IndexRun], Iterable[Found]], number: int) -> Iterable[Found]:
-        """Asks a run that is made for the purpose, in memory."""
+        """Build a temporary run for one segment in memory, and call `ask` on it."""
         head, entries = segment_run(self.hasher, *self._source(number))
         file = file_in_memory(f"segment {number}", ())
         run_steps(write_run(file, head, entries))
         return ask(IndexRun(head, ReadCache(), lambda _: file))
 
-    # ---- adding
+    # ---- Adding segments to the index
 
     def _accepts(self, head: RunHeader) -> bool:
-        """The first run decides the seed."""
+        """Return whether a run on disk was hashed with the index's seed. The first run that is loaded sets the seed."""
         if not self._waiting:
             self.hasher = KeyHasher(head.seed)
         return head.seed == self.hasher.seed
@@ -196,7 +204,7 @@ class KeyIndex(RunSet):
         return segment_run(self.hasher, *self._source(span[0]))
 
     def add(self, segment: SegmentColumns, manifest: Manifest) -> Steps:
-        """Add the next segment, and do its share of `work`. Raises DiskFullError, after which it can be tried again."""
+        """Index the next segment and do a share of the merge work. After a DiskFullError, call it again."""
         assert manifest.number == self.segments
         head, entries = segment_run(self.hasher, segment, manifest)
         yield
@@ -205,9 +213,10 @@ class KeyIndex(RunSet):
         yield from self._added(head, self.fan_in)
 
     def take(self, manifest: Manifest) -> Generator[None, None, bool]:
-        """Like `add`, if the segment's run has been written already. Returns whether it has.
+        """Add the next segment's run if a background thread has already written it, and return whether that was so.
 
-        More segments follow at once, so merges skip every other level. `work` does those that are left in the end.
+        More segments are about to follow, so merges skip every other level. `work` does the remaining merges
+        afterwards.
         """
         span = range(self.segments, self.segments + 1)
         head = self._head(span)
@@ -231,6 +240,6 @@ class KeyIndex(RunSet):
                 run.memory = None
                 continue
             room -= run.filter_bytes
-            # It takes memory only where it is written to, and returns all of it to the system.
+            # An anonymous mapping uses memory only where it is written to, and releases all of it when freed.
             run.memory = run.memory or mmap.mmap(-1, run.filter_bytes, mmap.MAP_PRIVATE)
         super()._use(runs)

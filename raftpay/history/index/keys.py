@@ -1,20 +1,20 @@
-"""The keys of the index, and their fingerprints. This module touches no files.
+"""Defines the keys by which sealed rows are indexed, and hashes them to 64-bit fingerprints. This module does no I/O.
 
-| kind | text | leads to |
+| kind | key | maps to |
 | --- | --- | --- |
-| ID | an id | its row, or its place among the failed ids |
+| ID | an id | its row, or its position among the failed ids |
 | REFERENCE | a reference that is not empty | the transfers that have it |
-| PAIR | a pair of metadata, as it stands in the cell | the transfers that have it |
+| PAIR | a key-value pair of metadata, as stored in JSON | the transfers that have it |
 | TARGET | a row's number | the rows that post, void, expire or reverse it |
 | VALUE | a `ValueKey` as a number | the rows with such a value date |
 
-A fingerprint has 64 bits, under a seed known only to this node, so that nobody can choose keys that collide. Readers
-compare a match with the row itself. Its highest bit is 0 for ids only: every command asks for those.
+The hash's seed is known only to this node, so that nobody can choose keys that collide. Readers still compare each
+match with the row itself. The highest bit of a fingerprint is 0 only for ids, which every command looks up.
 
-Ids also have *bounds*: the least and the greatest of each family. A family is the UUIDs of version 7, or the other ids
-of one length. So ids that rise with time stay outside the bounds, whatever other kinds of ids there are.
+Ids also have *bounds*: the smallest and the largest id of each family. A family is either the UUIDs of version 7, or
+all other ids of one length. So new ids that rise with time fall outside the bounds, whatever other kinds of ids exist.
 
-native/sealing_index.pxi does the same as the functions here that it names, and is used if it was built.
+native/sealing_index.pxi has compiled versions of some of these functions, which are used if they were built.
 """
 
 import re
@@ -54,10 +54,11 @@ class KeyKind(IntEnum):
 
 
 class PackedKeys(Struct, frozen=True, gc=False):
-    """Texts as UTF-8. starts: None if each starts where the one before it ends."""
+    """A list of keys in one UTF-8 buffer, with the offset at which each key ends."""
 
     data: bytes
     ends: "array[int]"
+    # The offset at which each key starts, or None if each starts where the previous one ends.
     starts: "array[int] | None" = None
 
     @classmethod
@@ -79,7 +80,7 @@ class PackedKeys(Struct, frozen=True, gc=False):
 
 
 class KeyHasher:
-    """Makes fingerprints. seed: 64 bits unknown to clients."""
+    """Hashes keys to 64-bit fingerprints. `seed` is 64 random bits that clients must not know."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -97,7 +98,7 @@ class KeyHasher:
 def fingerprints(
     data: bytes, starts: "array[int] | None", ends: "array[int]", key: tuple[int, int, int]
 ) -> "array[int]":
-    """Mixes each word of a text, and then its length, into the state, by folding a product of 128 bits."""
+    """Hash each string in `data` by mixing in its 8-byte words, then its length, with a folded multiplication."""
     seed, factor, mark = key
     found = array("Q")
     for start, end in zip((0, *ends) if starts is None else starts, ends, strict=False):
@@ -110,7 +111,7 @@ def fingerprints(
 
 
 def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", "array[int]"]:
-    """Where each pair in these cells of metadata starts and ends, and the place of its cell."""
+    """Find the key-value pairs in a column of JSON metadata, and return their starts, ends and row indexes."""
     starts, stops, owners = array("q"), array("q"), array("q")
     for place, (start, end) in enumerate(pairwise((0, *ends))):
         for match in _PAIR.finditer(data, start, end):
@@ -120,7 +121,7 @@ def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", 
     return starts, stops, owners
 
 
-# ---- bounds
+# ---- Bounds: the smallest and the largest id in a run
 
 
 def _family(id_: bytes) -> int:
@@ -133,7 +134,7 @@ def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
 
 
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
-    """The bounds that include all of these."""
+    """Return the smallest id ranges that include all of the given ranges."""
     found: Bounds = {}
     for bounds in all_bounds:
         for family, (least, greatest) in bounds.items():
@@ -143,7 +144,7 @@ def widest(all_bounds: Iterable[Bounds]) -> Bounds:
 
 
 def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds: Bounds) -> "array[int]":
-    """Those of the places whose ids are within the bounds. places: None for all."""
+    """Return the `places` (indexes of ids; None for all) whose ids lie within the ranges `bounds`."""
     found = array("q")
     for place in range(len(ends)) if places is None else places:
         id_ = data[ends[place - 1] if place else 0 : ends[place]]
@@ -157,12 +158,12 @@ def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) 
     return (native.sealing.within if native.IS_COMPILED else within)(ids.data, ids.ends, places, bounds)
 
 
-# ---- the keys of a segment
+# ---- Extracting the keys of a segment
 
 
 @dataclass(frozen=True, slots=True)
 class IndexEntries:
-    """Fingerprints and what they lead to, ascending by both."""
+    """Index entries as parallel arrays of fingerprints and row offsets, sorted by fingerprint and then offset."""
 
     hashes: Fingerprints
     offsets: NDArray[np.uint32]
@@ -175,7 +176,10 @@ class IndexEntries:
 
 
 def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries, Bounds]:
-    """All keys of the segment. Their offsets count its rows, then its failed ids."""
+    """Return the index entries for all keys of a segment, and the ranges of its ids.
+
+    An entry's offset counts the segment's rows first, then its failed ids.
+    """
     ids = PackedKeys.of(segment.ids)
     named = np.flatnonzero(ids.are_filled)
     parts = [(_array(hasher.of(KeyKind.ID, ids))[named], named), *_other_keys(hasher, segment)]
@@ -209,7 +213,7 @@ def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> PackedKe
 
 
 def key_of(query: RowQuery) -> tuple[KeyKind, PackedKeys]:
-    """What leads to the rows of a keyed query."""
+    """Return the kind of index key and the key itself under which the rows of this query are found."""
     if (key := query.value_key) is not None:
         return KeyKind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
     if query.target is not None:
@@ -222,7 +226,11 @@ def _array(hashes: "array[int]") -> Fingerprints:
 
 
 def _sorted(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
-    """Sorts the fingerprints with their places in the lowest bits, which is faster than argsort and seldom wrong."""
+    """Sort entries by fingerprint and offset.
+
+    The fast path stores each entry's index in the fingerprint's lowest bits and sorts those numbers, which is faster
+    than argsort. In the rare case that the order comes out wrong, an exact sort follows.
+    """
     low = np.uint64((1 << len(hashes).bit_length()) - 1)
     keys = hashes & ~low
     keys |= np.arange(len(keys), dtype=np.uint64)

@@ -1,10 +1,11 @@
-"""The lookup file beside each segment: quick reads of single rows, by number and by account. Parquet takes milliseconds
-per row, this takes microseconds, which is what a retry or a refund of an old transfer may cost the event loop.
+"""Defines and writes a segment's lookup file, which makes it fast to read single rows by position or by account.
 
-It is derived: made from the segment's rows on this machine, and rebuilt if lost or corrupt. Rows have a fixed width;
-each number is stored less the column's minimum, in as few bytes as its range needs. If all ids are UUIDs they take 16
-bytes each. Callers are few, so rows have their numbers in a list of names. Accounts are named by number; the ledger
-knows their ids. lookup_reader.py reads the file.
+Parquet takes milliseconds per row and this file takes microseconds, which is all that a retry or a refund of an old
+transfer may cost the event loop. The file is built from the segment on this machine, and rebuilt if lost or corrupt.
+
+Rows have a fixed width. Each number is stored minus its column's minimum, in as few bytes as the column's range needs.
+If all ids are UUIDs, they take 16 bytes each. There are few distinct callers, so a row stores an index into a list of
+their names. Accounts are stored by number, since the ledger knows their ids. lookup_reader.py reads the file.
 """
 
 import binascii
@@ -38,11 +39,12 @@ from raftpay.storage.disk import DiskFile
 from raftpay.storage.snapshots import StateFile
 
 UUID_BYTES: Final = 16
-# One in so many accounts of the directory is kept in memory.
+# Readers keep every 512th account of the file's sorted account list in memory, to find the part to read.
 HEAD_STRIDE: Final = 512
-# Those of four columns fit into the first page, with the rest of the header.
+# The header has this many position hints for each text column. Those of four columns still fit into the first page.
 MARKS: Final = 128
-# With fewer rows, entries fit into three bytes. Older releases expect four, in the segments that they can read.
+# A segment with fewer rows stores its account entries in three bytes. Older releases expect four bytes, so segments in
+# the formats that they can read keep four.
 _SHORT_ENTRIES_ROWS: Final = 1 << 23
 _MAGIC: Final = b"raftpayL"
 _HEAD: Final = struct.Struct("<8sII")
@@ -51,15 +53,16 @@ _DASHES: Final = [8, 13, 18, 23]
 
 
 class LookupSection(msgspec.Struct, frozen=True, array_like=True):
-    """A range of bytes. start: counted from the end of the header."""
+    """A range of bytes in a lookup file. `start` is counted from the end of the header."""
 
     start: int
     size: int
 
 
 class LookupField(msgspec.Struct, frozen=True, array_like=True):
-    """Where a number is in a row: the value less `least`, little-endian, in `width` bytes (0 if all values are
-    equal).
+    """The position of one number column within a fixed-width row.
+
+    The row stores the value minus `least`, little-endian, in `width` bytes. The width is 0 if all values are equal.
     """
 
     offset: int
@@ -68,25 +71,24 @@ class LookupField(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LookupHeader(msgspec.Struct, frozen=True, array_like=True):
-    """What is known of a segment without reading further.
-
-    files: the segment's, as they were when this file was made. time_min, time_max: of its rows; min > max if it has
-        none.
-    is_ascending: whether no row has an earlier time than the one before it.
-    has_uuids: whether every id is a UUID in canonical form, if its row has one. fields: in the order of the table.
-    marks: for a section of texts, the row that has the first byte of each of `MARKS` equal parts, in 4 bytes each. They
-        let a reader guess where a row's text is. A section may lack them.
-    """
+    """The header of a lookup file, which describes the segment and says where the file's sections are."""
 
     manifest: Manifest
+    # The segment's Parquet files, as they were when this lookup file was written.
     files: list[StateFile]
+    # The earliest and the latest time of the rows. The minimum exceeds the maximum if there are no rows.
     time_min: int
     time_max: int
+    # Whether no row has an earlier time than the row before it.
     is_ascending: bool
+    # Whether every row that has an id has a UUID in canonical form.
     has_uuids: bool
     row_bytes: int
+    # The position of each number column within a row, in the order of the table's schema.
     fields: list[LookupField]
     sections: dict[str, LookupSection]
+    # Optional hints that let a reader guess where a row's string is. A text section is cut into `MARKS` equal parts,
+    # and each hint (4 bytes) is the row that owns the first byte of a part.
     marks: dict[str, bytes] = {}
 
 
@@ -94,7 +96,7 @@ _decode_header: Final = msgspec.msgpack.Decoder(LookupHeader).decode
 
 
 def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> PagedContent:
-    """The lookup file in parts: the header, then the sections, each starting on a new page."""
+    """Return the contents of a segment's lookup file: the header, then the sections, each starting on a new page."""
     transfers = segment.transfers
     timestamps = transfers.numbers["timestamp"]
     fields, rows = _pack_rows(transfers)
@@ -136,7 +138,8 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
         sections=sections,
         marks=marks,
     )
-    # Manifests of the first version end before the field that says so, and older headers before the marks.
+    # Older formats are written as older releases wrote them: a manifest of the first version has no `version` field,
+    # and a header before CALLERS_VERSION has no `marks`.
     said = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
     body = msgspec.msgpack.encode((said, *astuple(header)[1 : None if segment.version >= CALLERS_VERSION else -1]))
     head = _HEAD.pack(_MAGIC, manifest.version, len(body)) + body
@@ -144,8 +147,10 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
 
 
 def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupHeader, int]:
-    """The header, and where the sections start. Raises CorruptionError, also for another version: such a file is
-    rebuilt like a corrupt one. pages: of that file.
+    """Return a lookup file's header and the offset at which its sections start. `pages` may be a reader of the same
+    file.
+
+    Raises CorruptionError, also for another format version, so that such a file is rebuilt like a corrupt one.
     """
     pages = pages or PagedFile(file)
     magic, version, length = _HEAD.unpack(pages.read(_HEAD.size, 0))
@@ -153,7 +158,7 @@ def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupH
         raise CorruptionError(f"{file.name}: not a lookup file, or one of another version")
     try:
         header = _decode_header(pages.read(length, _HEAD.size))
-    except ValueError as error:  # msgspec's errors
+    except ValueError as error:  # msgspec's decoding errors are ValueErrors.
         raise CorruptionError(f"{file.name}: the header cannot be decoded: {error}") from error
     return header, page_multiple(_HEAD.size + length)
 
@@ -166,7 +171,7 @@ def _pack_rows(columns: TableColumns) -> tuple[list[LookupField], memoryview]:
         least = int(values.min())
         width = ((int(values.max()) - least).bit_length() + 7) // 8
         if not fields:
-            width = max(1, width)  # Rows must not be empty.
+            width = max(1, width)  # A row must be at least one byte wide.
         fields.append(LookupField(offset, width, least))
         offset += width
     rows = np.empty((len(columns), offset), np.uint8)
@@ -180,18 +185,22 @@ def _pack_rows(columns: TableColumns) -> tuple[list[LookupField], memoryview]:
 
 
 def put_cells(cells: Numbers, rows: Numbers, offset: int, width: int) -> None:
-    """Writes the lowest `width` bytes of each 64-bit cell into its row of bytes."""
+    """Write the lowest `width` bytes of each 64-bit cell into its row of the byte matrix `rows`, at `offset`."""
     rows[:, offset : offset + width] = cells.view(np.uint8).reshape(-1, 8)[:, :width]
 
 
 def _pack_texts(texts: Sequence[str]) -> tuple[bytes, bytes]:
-    """The texts concatenated, and where each ends; nothing if all are empty."""
+    """Return the concatenated strings and their end offsets as bytes. Both are empty if all strings are empty."""
     data = utf8_of(texts)
     return (data, ends_of(texts).astype("<u4").tobytes()) if data else (b"", b"")
 
 
 def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
-    """The different texts, and the number of each row's among them in as few bytes as needed: none if all are equal."""
+    """Dictionary-encode a column: return its distinct strings, and each row's index into them in as few bytes as
+    needed.
+
+    If all rows have the same string, no indexes are returned.
+    """
     if not len(texts) or len({*extremes_of(texts, slice(0, len(texts)))}) == 1:
         return list(texts[:1]), b""
     known: dict[str, int] = {}
@@ -204,7 +213,7 @@ def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
 
 
 def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
-    """Notes are in no account's history."""
+    """Remove note rows from the index of rows by account, because notes appear in no account's history."""
     is_note = flags == NOTE
     if not is_note.any():
         return moves
@@ -213,7 +222,7 @@ def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
 
 
 def _pack_uuids(ids: Sequence[str], numbers: dict[str, Numbers]) -> bytes | None:
-    """16 bytes per id, zeros for rows that have none. None unless all other ids are UUIDs."""
+    """Pack the ids into 16 bytes each, with zeros for rows without an id. Return None unless all ids are UUIDs."""
     flags = numbers["flags"]
     named = (flags != EXPIRY) & ((flags != NOTE) | (numbers["link"] != NO_LINK))
     if not named.any() or (lengths_of(ids) != np.where(named, _UUID_CHARACTERS, 0)).any():
@@ -222,7 +231,10 @@ def _pack_uuids(ids: Sequence[str], numbers: dict[str, Numbers]) -> bytes | None
 
 
 def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
-    """None unless the data is one UUID in lower case for each named row."""
+    """Convert concatenated UUID strings to 16 bytes per row, with zeros for the rows that `is_named` does not mark.
+
+    Return None unless `data` is exactly one lower-case UUID for each marked row.
+    """
     count, digits = int(np.count_nonzero(is_named)), data.translate(None, b"-ABCDEF")
     if (len(data), len(digits)) != (_UUID_CHARACTERS * count, 2 * UUID_BYTES * count):
         return None
@@ -237,9 +249,7 @@ def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
 
 
 def _pack_moves(moves: AccountMoves) -> dict[str, bytes]:
-    """The directory of accounts, and for each the rows that moved it: 2 * row, plus 1 if the row credits the
-    account.
-    """
+    """Return the sections that list the segment's accounts and each account's entries (see `AccountMoves`)."""
     return {
         "accounts": moves.accounts.tobytes(),
         "account_heads": moves.accounts[::HEAD_STRIDE].tobytes(),

@@ -1,7 +1,7 @@
-"""Reads what lookup_format.py writes: rows of a segment by number, the rows of an account, ids, failed ids.
+"""Reads a segment's lookup file (lookup_format.py): rows by position, the rows of an account, ids and failed ids.
 
-Many rows are read at once and decoded column by column, texts only on request. Every page read is checked. Rows are
-identified here by their place in the segment, from 0.
+Many rows are read at once and decoded column by column, and strings only on request. Every page that is read is
+verified. A `place` is a row's position in the segment, counted from 0.
 """
 
 import struct
@@ -23,25 +23,25 @@ from raftpay.ledger.results import NO_REFUSAL, Refusal
 from raftpay.ledger.row import COLUMNS, EXPIRY, NO_LINK, NOTE, TEXT, Column
 from raftpay.storage.disk import DiskFile
 
-# Rows further apart are read separately instead of with everything between them.
+# Rows that are further apart than this are read separately, instead of with everything between them.
 _GAP_ROWS: Final = 256
-# The same for texts, on average.
+# Strings are read separately if they are on average more than this many bytes apart.
 _GAP_BYTES: Final = 16 * 1024
 # Up to this many rows, plain Python is faster than calling numpy.
 _FEW: Final = 16
-# The sections that are in the order of the rows.
+# These sections of the file are stored in row order, so a row's position in them can be estimated.
 _BY_ROW: Final = {
     "rows",
     *(name for one in COLUMNS if one.name in TRANSFERS.texts for name in (one.plural, f"{one.name}_ends")),
 }
-# For each row: as many as the ends of texts take.
+# A section counts as dense if it has at least this many bytes per row, as an array of end offsets does.
 _DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
 _UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
 _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
 _NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, LookupField(0, 0, 0))
-# The columns that have a text for each row, with the sections of the texts and of their ends.
+# For each text column stored row by row: its name, the section of its strings, and the section of their end offsets.
 _TEXTS: Final = [
     (one.name, one.plural, f"{one.name}_ends")
     for one in COLUMNS
@@ -52,23 +52,23 @@ _REFUSAL: Final = struct.Struct("<HH")
 
 
 class LookupFile:
-    """The lookup file of one segment. Every method raises CorruptionError if the file differs from what was written."""
+    """Reads the lookup file of one segment. Every method raises CorruptionError if the file is damaged."""
 
     def __init__(self, file: DiskFile, read_cache: ReadCache) -> None:
         self._pages = PagedFile(file, read_cache)
         self.header, self._start = read_header(file, self._pages)
         self._heads: list[int] | None = None
-        # The columns of texts that are not all empty: their sections, and where the ends start.
+        # Collect the text columns that are not entirely empty, each with its section and the offset of its end offsets.
         found = self.header.sections
         self._varying = [
             (name, plural, self._start + found[ends].start)
             for name, plural, ends in _TEXTS
             if ends in found and found[ends].size
         ]
-        # Those that have been read, by number.
+        # A cache of the caller names that have been read, by their index in the file's list of names.
         self._caller_names: dict[int, str] = {}
         stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
-        # A column that is newer than the segment has 0 in every row.
+        # A column that was introduced after the segment was written reads as 0 in every row.
         self._fields = _NO_FIELDS | dict(stored)
         self._bits = {name: (8 * f.offset, (1 << 8 * f.width) - 1, f.least) for name, f in self._fields.items()}
 
@@ -77,7 +77,7 @@ class LookupFile:
 
     @cached_property
     def compiled(self) -> "native.paging.File":
-        """The same file for compiled code."""
+        """A handle through which the compiled pager reads this file."""
 
         def place(name: str) -> tuple[int, int]:
             found = self.header.sections.get(name)
@@ -92,9 +92,9 @@ class LookupFile:
         return native.paging.File(self._pages, self.header, columns, [*map(place, others)])
 
     def read_ahead(self, places: Sequence[int]) -> None:
-        """Prepares reading all columns of these rows."""
+        """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
         rows, sections = len(self), self.header.sections
-        # Without marks, not the texts that only a few rows have: where those are cannot be guessed.
+        # Sparse text columns are skipped unless they have position hints, because their pages cannot be guessed.
         names = [
             name
             for name, found in sections.items()
@@ -103,21 +103,21 @@ class LookupFile:
         self._pages.read_ahead(self._guess(name, place) for name in names for place in places)
 
     def _guess(self, name: str, place: int) -> int:
-        """Where in the file the row's cell of this section is, if those between two marks are of equal length."""
+        """Estimate the file offset of a row's value in a section, by interpolating between the header's hints."""
         section, marks = self.header.sections[name], memoryview(self.header.marks.get(name, bytes(4))).cast("I")
         part = max(0, bisect_right(marks, place) - 1)
         first, end = marks[part], marks[part + 1] if part + 1 < len(marks) else len(self)
         share = (part + max(0, place - first) / max(1, end - first)) / len(marks)
         return self._start + section.start + int(section.size * share)
 
-    def row(self, place: int) -> dict[str, Any]:  # Any: numbers or texts, as the column says
-        """All cells of one row, as the other methods give them, for which the disk is mostly asked only once."""
+    def row(self, place: int) -> dict[str, Any]:
+        """Return all cells of one row by column name, usually with a single round of disk reads."""
         header, start = self.header, self._start
         sections, width = header.sections, header.row_bytes
         spans = [(width, start + sections["rows"].start + place * width)]
         if header.has_uuids:
             spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
-        # A text starts where the one before it ends; the very first has none before it.
+        # A string starts where the previous one ends, so read both end offsets. The first row has only its own.
         spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
         has_callers = header.manifest.version >= CALLERS_VERSION
         if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
@@ -142,10 +142,10 @@ class LookupFile:
             cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
         return cells
 
-    # ---- numbers
+    # ---- Number columns
 
     def columns(self, places: Sequence[int], names: Sequence[str]) -> dict[str, Ints]:
-        """These columns of the rows at `places`, ascending or descending."""
+        """Return the named number columns for the rows at `places`, which may ascend or descend."""
         rows = self._rows(places)
         found: dict[str, Ints] = {}
         for name in names:
@@ -156,7 +156,7 @@ class LookupFile:
         return found
 
     def tuples(self, places: Sequence[int], names: Sequence[str]) -> list[tuple[int, ...]]:
-        """The same, row by row."""
+        """Return the named number columns for the rows at `places`, as one tuple per row."""
         if len(places) > _FEW:
             columns = self.columns(places, names)
             return list(zip(*(columns[name].tolist() for name in names), strict=True))
@@ -187,19 +187,19 @@ class LookupFile:
         return np.concatenate(parts) if parts else np.empty((0, width), np.uint8)
 
     def _span(self, one: int, other: int) -> bytes:
-        """All rows between the two, inclusive."""
+        """Return the bytes of all rows between the two positions, inclusive."""
         first, last = min(one, other), max(one, other)
         width = self.header.row_bytes
         return self._read("rows", first * width, (last + 1 - first) * width)
 
-    # ---- texts
+    # ---- Text columns
 
     def id(self, place: int) -> str:
-        """The transfer's id; "" for an expiry."""
+        """Return the id of the transfer at `place`, or "" if the row is the expiry of a hold."""
         return self.ids((place,))[0]
 
     def ids(self, places: Sequence[int]) -> list[str]:
-        """The ids of the rows at `places`, ascending or descending."""
+        """Return the ids of the rows at `places`, which may ascend or descend."""
         if not self.header.has_uuids:
             return self._texts("ids", "id_ends", places)
         found: list[str] = []
@@ -222,7 +222,7 @@ class LookupFile:
         return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
 
     def texts(self, column: Column, places: Sequence[int]) -> list[str]:
-        """The same for any other column of texts."""
+        """Return the values of a text column other than the id for the rows at `places`."""
         if column.since > self.header.manifest.version:
             return [""] * len(places)
         if column.name == "caller":
@@ -243,7 +243,7 @@ class LookupFile:
         return [names[number] for number in numbers]
 
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
-        """Whether each row at `places`, ascending or descending, has an empty reference."""
+        """Return, for each row at `places` (ascending or descending), whether its reference is empty."""
         if not len(places) or not self.header.sections["reference_ends"].size:
             return np.full(len(places), True)
         first, last = min(places[0], places[-1]), max(places[0], places[-1])
@@ -253,11 +253,11 @@ class LookupFile:
         return found
 
     def failed_id(self, place: int) -> str:
-        """Failed id number `place` of the segment."""
+        """Return the id at position `place` in the segment's table of refused transfers."""
         return self._texts("failed", "failed_ends", (place,))[0]
 
     def refusal(self, place: int) -> Refusal:
-        """Why that id failed."""
+        """Return why the ledger refused the id at position `place` in the segment's table of refused transfers."""
         if self.header.manifest.version < CALLERS_VERSION:
             return NO_REFUSAL
         result, leg = _REFUSAL.unpack(self._read("refusals", place * _REFUSAL.size, _REFUSAL.size))
@@ -272,7 +272,7 @@ class LookupFile:
         found: list[str] = []
         for run in _clusters(places):
             first, last = min(run[0], run[-1]), max(run[0], run[-1])
-            # A text starts where the one before it ends; the very first has none before it.
+            # A string starts where the previous one ends, so one more end offset is read, except at the first row.
             data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
             borders = struct.unpack(f"<{len(data) // 4}I", data)
             borders = borders if first else (0, *borders)
@@ -284,10 +284,10 @@ class LookupFile:
                 found += [whole[start - base : end - base].decode() for start, end in spans]
         return found
 
-    # ---- accounts
+    # ---- Rows by account
 
     def moved(self) -> Numbers:
-        """The accounts that have entries."""
+        """Return the numbers of the accounts that have rows in this segment."""
         accounts, starts = (
             np.frombuffer(self._read(name, 0, self.header.sections[name].size), "<u4")
             for name in ("accounts", "entry_starts")
@@ -295,7 +295,7 @@ class LookupFile:
         return accounts.compress(starts[:-1] < starts[1:])
 
     def entries(self, account: int) -> range:
-        """The account's range among all entries of the segment; empty if no row moved it."""
+        """Return the account's range in the segment's list of rows by account; empty if it has no rows here."""
         if self._heads is None:
             size = self.header.sections["account_heads"].size
             self._heads = np.frombuffer(self._read("account_heads", 0, size), "<u4").tolist()
@@ -312,7 +312,7 @@ class LookupFile:
         return range(start, end)
 
     def entries_between(self, entries: range, first: int, last: int) -> range:
-        """The part of an account's entries whose rows are in [first, last)."""
+        """Narrow an account's range of entries to those whose rows are at the positions [first, last)."""
 
         def place_at(entry: int) -> int:
             return self.entry_places(range(entry, entry + 1))[0]
@@ -322,7 +322,7 @@ class LookupFile:
         return entries[start:end]
 
     def entry_places(self, entries: range) -> list[int]:
-        """The rows of consecutive entries of one account, in their order: ascending or descending."""
+        """Return the row positions that a range of one account's entries point to, in the order of the range."""
         first, last = min(entries[0], entries[-1]), max(entries[0], entries[-1]) + 1
         section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
         data = self._read(section, first * width, (last - first) * width)
@@ -346,14 +346,14 @@ def _uuid_of(digits: str) -> str:
 
 
 def _uuids_of(digits: str, places: Ints) -> list[str]:
-    """The same for those at these places of many."""
+    """Format as UUIDs the ids at `places` in a string that has 32 hexadecimal digits for each id."""
     lines = np.tile(_UUID_LINE, (len(places), 1))
     lines[:, _UUID_DIGITS] = np.frombuffer(digits.encode(), np.uint8).reshape(-1, 2 * UUID_BYTES)[places]
     return lines.tobytes().decode().split()
 
 
 def _clusters(places: Sequence[int]) -> Iterator[Sequence[int]]:
-    """Splits the places into parts whose rows are close together."""
+    """Split row positions into groups that are close enough together to be read at once."""
     if isinstance(places, range) and places and abs(places.step) == 1:
         yield places
         return

@@ -1,8 +1,8 @@
-"""Bytes in pages with a crc each, so that a small part of a large file can be read and verified.
+"""Stores bytes in pages with a checksum each, so that a small part of a large file can be read and verified.
 
 Each page of 4096 bytes ends with the crc32c of the rest. The crc is seeded with the page number and the crc of the
-first page, which identifies the file: a corrupt page, or one in the wrong place or the wrong file, is detected on
-reading. Offsets do not count the crcs. This module does not know what the bytes mean; lookup_format.py and runs.py use it.
+first page, which identifies the file. So a read detects a corrupt page, and also one in the wrong position or the wrong
+file. Offsets do not count the crcs. Lookup files, catalogs and index runs are stored this way.
 """
 
 import struct
@@ -28,9 +28,9 @@ _STEP_PAGES: Final = 64
 
 
 class PagedContent:
-    """The sections as pages. Each section starts on a new page, and its last page is padded with zeros.
+    """Lays out sections of bytes as checksummed pages. Each section starts on a new page and is padded with zeros.
 
-    Iterating yields parts of about a megabyte, computed anew each time.
+    Iterating yields parts of about a megabyte, which are computed anew each time.
     """
 
     def __init__(self, *sections: bytes | memoryview) -> None:
@@ -49,7 +49,7 @@ class PagedContent:
 
 
 def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
-    """The pages with this content, the last one padded. first: the number of the first of them."""
+    """Split `content` into checksummed pages that are numbered from `first`, padding the last one with zeros."""
     if native.IS_COMPILED:
         return native.sealing.paged(content, first, first_crc)
     starts = range(0, len(content), CONTENT_BYTES)
@@ -58,28 +58,31 @@ def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
 
 
 def _crc_of(content: bytes | memoryview, number: int, first_crc: int) -> int:
-    """first_crc: the crc of the first page, which itself is seeded with 0."""
+    """Return a page's checksum, seeded with its number and the first page's checksum (with 0 for page 0)."""
     return crc32c(content, (first_crc + number) & 0xFFFFFFFF if number else 0)
 
 
 def _first_crc_of(start: bytes) -> int:
-    """Of a file that begins with this section."""
+    """Return the checksum of the first page of a file that begins with the bytes `start`."""
     return crc32c(start[:CONTENT_BYTES].ljust(CONTENT_BYTES, b"\0"))
 
 
 def with_checksums(contents: NDArray[np.uint8], first: int, start: bytes) -> bytes:
-    """A page for each row. first: the number of the first page, above 0. start: the file's first section."""
+    """Return a checksummed page for each row of `contents`, numbered from `first`, which must be above 0.
+
+    `start` is the file's first section, from which the checksums are seeded.
+    """
     view = memoryview(contents.reshape(-1).data)
     return _paged(view, first, _first_crc_of(start))
 
 
 def page_multiple(size: int) -> int:
-    """The content size, in bytes, of the pages needed for `size` bytes."""
+    """Round `size` up to a whole number of pages, not counting their checksums."""
     return -(-size // CONTENT_BYTES) * CONTENT_BYTES
 
 
 class PageDamagedError(CorruptionError):
-    """A page is corrupt or unreadable. name: the file, which can be rebuilt from a segment."""
+    """A page of the file `name` is corrupt or unreadable. The file can be rebuilt from a segment."""
 
     def __init__(self, name: str, number: int) -> None:
         super().__init__(f"{name}: the page at byte {number * PAGE_BYTES} is corrupt or unreadable")
@@ -99,15 +102,16 @@ def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
 
 
 class PagedFile:
-    """Reads what `PagedContent` wrote; raises PageDamagedError. Single pages go through the cache of `reading`.
+    """Reads and verifies the pages that `PagedContent` wrote. Raises PageDamagedError. Single pages are cached.
 
-    start: the file's first section, if it is known. The pages of any other file are then corrupt.
-    first_crc: the crc of the first page, once known. descriptor: if compiled code can read the file.
+    `start` is the file's first section, if the caller knows it. The pages of any other file then count as corrupt.
     """
 
     def __init__(self, file: DiskFile, read_cache: ReadCache | None = None, *, start: bytes | None = None) -> None:
         self._file, self._read_cache, self._owner = file, read_cache or ReadCache(0), object()
+        # The file descriptor if compiled code can read the file, or else None.
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
+        # The checksum of the first page, or None until it is known.
         self.first_crc = None if start is None else _first_crc_of(start)
 
     def read(self, size: int, offset: int) -> bytes:
@@ -120,7 +124,7 @@ class PagedFile:
         return self.pages(first, count)[start : start + size]
 
     def pieces(self, spans: list[tuple[int, int]]) -> list[bytes]:
-        """What `read` gives for each size and offset, past the cache. The disk reads them all at once."""
+        """Read several (size, offset) ranges with one batch of disk reads, bypassing the cache."""
         if self.first_crc is None:
             self.pages(0)
         if self.descriptor is not None:
@@ -141,7 +145,7 @@ class PagedFile:
         return [content[cut] for cut in cuts]
 
     def _content(self, data: memoryview, place: int, number: int) -> memoryview:
-        """Of the page at this place in the data, which has that number in the file."""
+        """Verify page `number` of the file, which is at index `place` in `data`, and return its content."""
         start = place * PAGE_BYTES
         content, crc = data[start : start + CONTENT_BYTES], data[start + CONTENT_BYTES : start + PAGE_BYTES]
         if crc != _CRC.pack(_crc_of(content, number, self.first_crc or 0)):
@@ -152,7 +156,7 @@ class PagedFile:
         self._read_cache.read_ahead(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
     def pages(self, first: int, count: int = 1) -> bytes:
-        """Their content, past the cache."""
+        """Read and verify `count` pages from page `first` on, bypassing the cache, and return their content."""
         if self.first_crc is None and first > 0:
             self.pages(0, 1)
         try:
@@ -171,7 +175,7 @@ class PagedFile:
         return parts[0].tobytes() if count == 1 else b"".join(parts)
 
     def damage(self) -> PageDamagedError:
-        """For pages that have the right crcs, and contradict each other."""
+        """Return the error to raise when pages have correct checksums but contradict each other."""
         return PageDamagedError(self._file.name, 0)
 
     def close(self) -> None:

@@ -1,8 +1,9 @@
-"""Reads of derived files that never block the event loop, and the cache that they share.
+"""The cache for lookup files and index runs, and the way to read them without ever blocking the event loop.
 
-A piece of work is first tried where it is asked for, with what this cache and the kernel's have. If it would have to
-wait for the disk, it is given up, and done again as a job (ledger/slices.py). So work must change nothing before its
-last read. One piece runs at a time: its lock guards the cache and the open files.
+`ReadCache.do` first tries a function on the calling thread, with only the data in this cache and in the kernel's. If
+the function would have to wait for the disk, it is aborted and run again as a background job (ledger/slices.py). So the
+function must change nothing before its last read. Only one function runs at a time, under a lock that guards the cache
+and the open files.
 """
 
 import threading
@@ -17,31 +18,33 @@ from raftpay.ledger.slices import Answer, Slices, as_disk_job
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
 
 CACHE_BYTES: Final = 32 << 20
-# The rest is for the filters of the index, which save more reads for their size.
+# Pages get this share of the cache. The rest goes to the Bloom filters, which save more reads for their size.
 _SHARE_OF_PAGES: Final = 1 / 8
 
 Place = TypeVar("Place")
 
 
 class _WouldWaitError(Exception):
-    """The data is in no cache."""
+    """Aborts a read on the event loop because the data is not cached, so that it can be repeated in the background."""
 
 
 class ReadCache:
-    """cache_bytes: for pages and filters together. filter_bytes_max: the part of the filters.
+    """Caches pages of lookup files and index runs, and runs reads so that they never block the event loop.
 
-    lock: hold it, off the event loop, to close a file that work may use. may_wait: the running work is a job.
+    `cache_bytes` is the memory for pages and Bloom filters together.
     """
 
     def __init__(self, cache_bytes: int = CACHE_BYTES) -> None:
         self._pages_max = max(1, int(cache_bytes * _SHARE_OF_PAGES) // PAGE_BYTES)
         self.filter_bytes_max = max(0, cache_bytes - self._pages_max * PAGE_BYTES)
-        self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()  # Any: what its owner has read
+        self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()
+        # Hold this lock, off the event loop, to close a file that a read may be using.
         self.lock = threading.Lock()
+        # False while a read runs on the event loop, where it must not wait for the disk.
         self.may_wait = True
 
     def do(self, work: Callable[[], Answer]) -> Slices[Answer]:
-        """What the work returns or raises."""
+        """Run `work` at once if all its data is cached, or else as a background job, and return its result."""
         if self.lock.acquire(blocking=False):
             self.may_wait = False
             try:
@@ -58,15 +61,15 @@ class ReadCache:
 
         return (yield from as_disk_job(in_turn))
 
-    # ---- for the work
+    # ---- Methods for the function that `do` runs
 
     def before_waiting(self) -> None:
-        """Call it before anything slow that this class does not do."""
+        """Abort the current read if it runs on the event loop. Call this before any other slow operation."""
         if not self.may_wait:
             raise _WouldWaitError
 
     def open(self, disk: Disk, name: str) -> DiskFile | None:
-        """None if there is no such file."""
+        """Open a file for random reads. Return None if it is missing or unreadable."""
         self.before_waiting()
         file = try_open_derived(disk, name)
         if isinstance(file, RealFile):
@@ -74,13 +77,13 @@ class ReadCache:
         return file
 
     def pread(self, file: DiskFile, size: int, offset: int) -> bytes:
-        """As `DiskFile.pread`."""
+        """Read like `DiskFile.pread`. On the event loop, abort unless the kernel has cached the data."""
         if self.may_wait:
             return file.pread(size, offset)
         return self.gather(file, array("q", (offset,)), size)
 
     def gather(self, file: DiskFile, offsets: "array[int]", size: int) -> bytes:
-        """The same from each offset."""
+        """Read and join `size` bytes from each offset. On the event loop, abort unless the kernel has them cached."""
         if native.IS_COMPILED and isinstance(file, RealFile):
             data = native.sealing.gather(file.fileno(), offsets, size, self.may_wait)
             if data is not None:
@@ -89,12 +92,12 @@ class ReadCache:
         return b"".join([file.pread(size, offset) for offset in offsets])
 
     def read_ahead(self, file: DiskFile, offsets: Iterable[int]) -> None:
-        """Have the disk read these pages all at once, not one by one as they are needed."""
+        """Ask the disk for these pages all at once, instead of one by one as they are needed."""
         if self.may_wait and native.IS_COMPILED and isinstance(file, RealFile):
             native.sealing.gather(file.fileno(), array("q", offsets), 1, self.may_wait)
 
     def page(self, owner: object, place: Place, read: Callable[[Place], Answer]) -> Answer:
-        """A page from the cache, or else from `read`. owner: stands for the file while it is open."""
+        """Return a page from the cache, calling `read` on a miss. `owner` identifies the open file."""
         key = owner, place
         found: Answer | None = self._pages.get(key)
         if found is not None:

@@ -1,6 +1,7 @@
-"""The runs of one index: loads them, merges those of equal width a piece at a time, and rebuilds corrupt ones.
+"""Manages the runs of a log-structured index: loads them, merges them incrementally, and rebuilds corrupt ones.
 
-What their entries mean is left to a subclass. One thread works; any other may read `runs` within `ReadCache.do`.
+A run's *width* is the number of segments that it covers, and only runs of equal width are merged. A subclass defines
+what the entries mean. One thread merges and rebuilds; any other may read `runs` within `ReadCache.do`.
 """
 
 from abc import ABC, abstractmethod
@@ -32,65 +33,67 @@ from raftpay.storage.disk import Disk
 PIECE_STEPS: Final = 8
 _END: Final = object()
 
-# Steps that return what a run has.
+# A generator that works in steps and finally returns the header and the entries of a run.
 Content = Generator[None, None, tuple[RunHeader, list[IndexEntries]]]
 
 
 class RunSet(ABC):
-    """runs: of the first segments without a gap, oldest first. damaged: the names of those that must be rebuilt.
+    """The base class of both indexes, which keeps their sorted files (runs) loaded, merged and repaired."""
 
-    on_damaged: called by a read that meets damage, with the number of segments that it will go through.
-    on_repaired: called with the name of a run that was found damaged in use, when it has been rebuilt.
-    """
-
-    # Of the names of its files.
+    # The names of this index's files begin with this prefix.
     prefix: str
-    # The narrowest runs have so many segments. So many runs are merged into one, but not those of the newest segments.
+    # The smallest runs cover `width` segments. `fan_in` runs are merged into one, except for those of the newest
+    # `unmerged` segments.
     width = 1
     fan_in = 4
     unmerged = 0
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
         self._disk, self._read_cache = disk, read_cache
+        # The runs, oldest first. Together they cover the first segments without a gap.
         self.runs: tuple[IndexRun, ...] = ()
+        # The names of the runs that must be rebuilt.
         self.damaged: set[str] = set()
+        # A read that meets a damaged run calls this with the number of segments that it must search directly.
         self.on_damaged: Callable[[int], None] = lambda segments: None
+        # This is called with the name of a run that a read found damaged, once the run has been rebuilt.
         self.on_repaired: Callable[[str], None] = lambda name: None
-        # Runs that were loaded and come after a gap, by their first segment.
+        # Runs that were loaded but follow a gap wait here, keyed by their first segment, until the gap is filled.
         self._waiting: dict[int, RunHeader] = {}
-        # Unfinished work with the segments that it is about, the most urgent last; and work that failed.
+        # `_tasks` has the unfinished merges and rebuilds with their segments, the most urgent last. `_deferred` has the
+        # segments of tasks that failed.
         self._tasks: list[tuple[range, Steps]] = []
         self._deferred: set[range] = set()
-        # The damaged runs that no scrub has reported.
+        # The names of damaged runs that a read or merge found, as opposed to those that the scrubber has reported.
         self._met: set[str] = set()
 
     @property
     def segments(self) -> int:
-        """How many it covers."""
+        """The number of segments that the index covers."""
         runs = self.runs
         return runs[-1].segments.stop if runs else 0
 
     def close(self) -> None:
-        """Close the files and give up unfinished work, of which the next start removes the rest."""
+        """Close the files and abandon unfinished merges. The next startup removes their temporary files."""
         self._tasks.clear()
         for run in self.runs:
             run.close()
 
     @abstractmethod
     def _accepts(self, head: RunHeader) -> bool:
-        """Whether a run that was found on disk fits those before it."""
+        """Return whether a run that was found on disk is compatible with the runs loaded before it."""
 
     @abstractmethod
     def _content(self, span: range) -> Content:
-        """Of one of the narrowest runs. Raises CorruptionError if a segment is corrupt."""
+        """Compute a smallest run's header and entries from the segments `span`. May raise CorruptionError."""
 
     def _name(self, span: range) -> str:
         return run_name(span, self.prefix)
 
-    # ---- loading
+    # ---- Loading runs from disk
 
     def load(self, names: Iterable[str], segments: int, digest_of: Callable[[int], bytes]) -> None:
-        """Take the runs among these files that are intact and of this history, and remove the other runs."""
+        """Load the runs among `names` that are intact and match our segments, and delete this index's other runs."""
         assert not self.runs
         found = (segments_of(name, self.prefix) for name in names)
         spans = sorted(filter(None, found), key=lambda span: (span.start, -span.stop))
@@ -116,7 +119,7 @@ class RunSet(ABC):
         return head if is_whole else None
 
     def _append(self) -> None:
-        """Append the waiting runs that follow without a gap."""
+        """Start using the loaded runs that continue the index without a gap."""
         runs, end = list(self.runs), self.segments
         while (head := self._waiting.pop(end, None)) is not None:
             runs.append(self._run(head))
@@ -127,31 +130,32 @@ class RunSet(ABC):
         return IndexRun(head, self._read_cache, partial(self._read_cache.open, self._disk), self.prefix)
 
     def _use(self, runs: Sequence[IndexRun]) -> None:
-        """Read these runs from now on. No read uses the others after it."""
+        """Switch readers to `runs`. Once this returns, no reader uses the previous runs."""
         with self._read_cache.lock:
             self.runs = tuple(runs)
             self.damaged &= {run.name for run in runs}
 
-    # ---- merging and repairing
+    # ---- Merging and repairing runs
 
     @property
     def has_work(self) -> bool:
         return bool(self._tasks) or self._next_task(self.fan_in) is not None
 
     def distrust(self, name: str) -> None:
-        """Have `work` rebuild the run with this name, if there is one."""
+        """Mark the run with this name as damaged, if it exists, so that `work` rebuilds it."""
         with self._read_cache.lock:
             self.damaged.update(run.name for run in self.runs if run.name == name)
         self.retry_deferred()
 
     def retry_deferred(self) -> None:
-        """Have `work` take up the tasks that failed."""
+        """Let `work` retry the merges and rebuilds that failed."""
         self._deferred.clear()
 
     def work(self, steps: int = PIECE_STEPS, *, fan_in: int = 0) -> Steps:
-        """Merge and rebuild runs for so many steps. Narrower runs go first, so that they do not pile up.
+        """Merge and rebuild runs for at most `steps` steps. Smaller runs go first, so that they do not pile up.
 
-        Raises DiskFullError, and CorruptionError if a segment is corrupt. That task then waits for the next segment.
+        Raises DiskFullError, and CorruptionError if a segment is corrupt. The failed task is then deferred until the
+        next segment is added.
         """
         for step in range(steps):
             if (not step or not self._tasks) and (task := self._next_task(fan_in or self.fan_in)) is not None:
@@ -180,7 +184,10 @@ class RunSet(ABC):
         return _span(group), self._merge(group)
 
     def _is_due(self, group: Sequence[IndexRun], fan_in: int) -> bool:
-        """Whether to merge these runs. A run of width w starts at a multiple of w, so all nodes have the same ones."""
+        """Return whether these runs should be merged now.
+
+        A run of w segments always starts at a multiple of w, so that all nodes end up with the same runs.
+        """
         width, span = len(group[0].segments), _span(group)
         return (
             span.start % (width * fan_in) == 0
@@ -193,7 +200,7 @@ class RunSet(ABC):
         )
 
     def _merge(self, group: Sequence[IndexRun]) -> Steps:
-        """Whatever happens, the runs on disk cover all segments."""
+        """Merge runs into one. The old files are removed last, so that a crash leaves every segment covered."""
         heads = {run.name: run.head for run in group}
         head = merged_header(list(heads.values()))
         self._check_room(head)
@@ -209,7 +216,7 @@ class RunSet(ABC):
         self._remove(heads)
 
     def _check_room(self, head: RunHeader) -> None:
-        """The journal needs the last room more than the index does."""
+        """Raise DiskFullError unless twice the run's size is free, so that the journal gets the last space."""
         size_bytes = RunLayout(head).pages * PAGE_BYTES
         if self._disk.free_bytes() < 2 * size_bytes:
             raise DiskFullError(f"no room to write {size_bytes} bytes of the index. Free some space")
@@ -233,7 +240,7 @@ class RunSet(ABC):
             self.on_repaired(run.name)
 
     def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
-        """Write the run of these segments from the segments themselves, and add its head to `heads`."""
+        """Build the run for the segments `span` from the segments themselves, and add its header to `heads`."""
         parts: dict[str, RunHeader] = {}
         try:
             if len(span) <= self.width:

@@ -1,19 +1,17 @@
-"""A run: the part of the index for some consecutive segments, in a file that never changes. This module reads it;
-runs.py writes it.
+"""Reads, writes and merges index runs. A run is an immutable, sorted file that indexes some consecutive segments.
 
-An entry is a fingerprint and an *ordinal*. Ordinals count the rows and then the failed ids of each segment, over the
-whole history; a run stores them less its base. The file is made of checked pages (pages.py):
+An entry is a key's fingerprint and an *ordinal*. Ordinals number the rows and then the failed ids of each segment,
+across the whole history. A run stores them as offsets from its base. The file consists of checksummed pages (pages.py):
 
-| part | has |
+| part | content |
 | --- | --- |
-| head | what `RunHeader` says, from which the size of each other part follows |
-| filter | see bloom_filter.py |
+| header | a `RunHeader`, from which the size of every other part follows |
+| filter | a Bloom filter (bloom_filter.py) |
 | levels | a B-tree: all entries in order; then the first entry of each of those pages; and so on, up to one page |
 
-Runs belong to this node only and are not part of the state: if missing or corrupt, they are rebuilt from the segments.
-
-Writes runs (runs.py) from the entries of a segment, or by merging other runs. The memory that it needs does not
-depend on their size. The same segments and seed give the same bytes, however they were merged.
+Runs are local to this node and not part of the replicated state: a missing or corrupt one is rebuilt from the segments.
+Writing and merging need the same memory whatever the size of a run. The same segments and seed give the same bytes,
+however they were merged.
 """
 
 import re
@@ -53,16 +51,17 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
 
 FORMAT_VERSION: Final = 4
-# A page has so many fingerprints of 8 bytes, then as many offsets of 4.
+# A page holds this many 8-byte fingerprints, followed by as many 4-byte offsets.
 PAGE_ENTRIES: Final = CONTENT_BYTES // 12
 OFFSETS_START: Final = 8 * PAGE_ENTRIES
-# Offsets have 32 bits.
+# One run can span at most this many rows and failed ids, because its offsets have 32 bits.
 ORDINALS_MAX: Final = 2**32 - 1
 IDS: Final = "ids"
 _NAME: Final = re.compile(rf"{DERIVED_FOLDER}/([a-z]+)-([0-9]{{8,}})-([0-9]{{8,}})\.run")
 _MAGIC: Final = b"raftpayI"
 _START: Final = struct.Struct("<8sII")
-# Whoever asks for so many keys at once will soon need the whole filter, which is then read in pieces of so many pages.
+# A caller that tests this many keys at once will soon need the whole Bloom filter. The filter is then loaded ahead,
+# `_LOADED_PAGES` pages at a time.
 _MANY_KEYS: Final = 128
 _LOADED_PAGES: Final = 128
 
@@ -72,27 +71,30 @@ def run_name(segments: range, prefix: str = IDS) -> str:
 
 
 def segments_of(name: str, prefix: str = IDS) -> range | None:
-    """The segments that a file with this name covers; None for another kind of file."""
+    """Return the range of segments that the run file `name` covers, or None if the name is not that of such a run."""
     match = _NAME.fullmatch(name)
     return None if match is None or match[1] != prefix else range(int(match[2]), int(match[3]) + 1)
 
 
 class RunHeader(msgspec.Struct, frozen=True, array_like=True):
-    """seed: of the fingerprints. first, last: its segments. digest: the last one's, which reveals another history.
+    """The header of an index run's file."""
 
-    base, end: its ordinals are in [base, end). count: of its entries.
-    id_keys, other_keys: at most so many different fingerprints. bounds: of its ids.
-    """
-
+    # The seed with which the keys were hashed.
     seed: int
+    # The numbers of the first and the last segment that the run covers.
     first: int
     last: int
+    # The digest of the last segment, which exposes a run that was built from another history.
     digest: bytes
+    # The run's ordinals are in the range [base, end).
     base: int
     end: int
+    # The number of entries in the run.
     count: int
+    # Upper limits on the number of distinct fingerprints, of ids and of other keys. They size the Bloom filter.
     id_keys: int
     other_keys: int
+    # The smallest and the largest id of each family of ids (keys.py).
     bounds: Bounds
 
     def encode(self) -> bytes:
@@ -101,7 +103,7 @@ class RunHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 def read_run_header(file: DiskFile) -> RunHeader:
-    """Raises CorruptionError, also for another version: such a file is rebuilt like a corrupt one."""
+    """Read a run's header. Raises CorruptionError, also for another format version, so that the run is rebuilt."""
     pages = PagedFile(file)
     magic, version, length = _START.unpack(pages.read(_START.size, 0))
     if magic != _MAGIC or version != FORMAT_VERSION:
@@ -110,7 +112,7 @@ def read_run_header(file: DiskFile) -> RunHeader:
 
 
 class RunLayout:
-    """Where the parts of a run are. levels: the first page and the number of entries of each, from the leaves up."""
+    """Computes from a run's header on which pages its Bloom filter and the levels of its B-tree lie."""
 
     def __init__(self, head: RunHeader) -> None:
         encoded = head.encode()
@@ -118,6 +120,7 @@ class RunLayout:
         id_blocks, other_blocks = bloom_filter.blocks_for(head.id_keys, head.other_keys)
         self.filter = FilterShape(id_blocks, other_blocks, page, crc32c(encoded))
         page += -(-(id_blocks + other_blocks) // BLOCKS_PER_PAGE)
+        # The first page and the number of entries of each level, from the leaves up.
         self.levels: list[tuple[int, int]] = []
         count = head.count
         while count:
@@ -128,11 +131,9 @@ class RunLayout:
 
 
 class IndexRun:
-    """Reads a run, within `ReadCache.do`. Raises PageDamagedError if the file is missing or differs from what was
-    written. open_file: returns it, or None.
+    """Reads one run of an index, within `ReadCache.do`. Raises PageDamagedError if the file is missing or corrupt.
 
-    memory: for the blocks of the filter that have been read, if the cache has room for them.
-    has_bad_filter: whether a block was found corrupt. Its keys may then all be in the run, which is no error.
+    `open_file` opens a file by name, and returns None if it is missing.
     """
 
     def __init__(
@@ -141,22 +142,24 @@ class IndexRun:
         self.head, self.layout = head, RunLayout(head)
         self.segments = range(head.first, head.last + 1)
         self.name = run_name(self.segments, prefix)
+        # Caches the Bloom filter's blocks that have been read, or is None if the cache has no space for them.
         self.memory: mmap | None = None
         self._loaded_pages = 0
+        # Whether a filter block was found corrupt. Reads still work, because every key then passes the filter.
         self.has_bad_filter = False
         self._read_cache, self._open_file = read_cache, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
-        # Stands for it in the cache, without keeping its filter in memory.
+        # This token is the run's key in the page cache. Using `self` would keep the run's Bloom filter in memory.
         self._owner = object()
         self._shape = (*self.layout.filter,)
 
     @property
     def filter_bytes(self) -> int:
-        """What `memory` would take."""
+        """The number of bytes needed to cache the part of the Bloom filter that covers ids."""
         return self.layout.filter.id_blocks * BLOCK_BYTES
 
     def close(self) -> None:
-        """The next read opens the file again."""
+        """Close the run's file. The next read opens it again."""
         opened, self._opened = self._opened, None
         if opened is not None:
             opened[0].close()
@@ -170,7 +173,7 @@ class IndexRun:
         return self._opened
 
     def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
-        """Those of the places whose fingerprints may be in the run, in any order."""
+        """Return the `places` (indexes into `hashes`) that pass the run's Bloom filter, in any order."""
         if len(places) >= _MANY_KEYS and not self.has_bad_filter:
             self._load_more()
         sift = native.sealing.sift if native.IS_COMPILED else bloom_filter.sift
@@ -198,18 +201,20 @@ class IndexRun:
             data = self._read_cache.gather(self._open()[0], offsets, BLOCK_BYTES)
         except CorruptionError:
             data = b""
-        # Zeros are no block.
+        # After a failed read, return zeros, which fail the checksum and so mark the filter as corrupt.
         return data if len(data) == len(offsets) * BLOCK_BYTES else bytes(len(offsets) * BLOCK_BYTES)
 
     def read_ahead(self, fingerprints: Iterable[int]) -> None:
-        """Prepares `ordinals` of these."""
+        """Prefetch the B-tree leaves that `ordinals` will need for these fingerprints."""
         if self._read_cache.may_wait and len(self.layout.levels) > 1:
             leaves = (self.layout.levels[0][0] + self._place_of(one, 0, lowest=1) for one in fingerprints)
             self._open()[1].read_ahead([leaf * CONTENT_BYTES for leaf in leaves])
 
     def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
-        """All ordinals that these fingerprints lead to, or else one more than so many. None if this work may not wait,
-        and a page is corrupt or still being read. is_sifted: ask the filter first.
+        """Return the ordinals stored under `hashes`, stopping after `count_max` + 1. With `is_sifted`, try the filter
+        first.
+
+        Return None if this runs on the event loop, and a page is corrupt or has not arrived from the disk yet.
         """
         pages, base = self._open()[1], self.head.base
         if pages.descriptor is not None:
@@ -226,7 +231,7 @@ class IndexRun:
         return [*islice(chain.from_iterable(self.ordinals(hashes[at], among) for at in passed), count_max + 1)]
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
-        """The ordinals among these that the fingerprint leads to, in their order: ascending or descending."""
+        """Yield the ordinals in the range `among` that are stored under a fingerprint, in the range's order."""
         head = self.head
         if not head.count:
             return
@@ -242,7 +247,7 @@ class IndexRun:
             place = number * PAGE_ENTRIES + at
 
     def entries(self, keys: range) -> Iterator[tuple[int, int]]:
-        """Those whose fingerprints are among these, in their order: ascending or descending."""
+        """Yield the (fingerprint, offset) entries whose fingerprints are in the range `keys`, in its order."""
         place = self._place_of(keys.start + (keys.step < 0), 0) - (keys.step < 0)
         while 0 <= place < self.head.count:
             number, at = divmod(place, PAGE_ENTRIES)
@@ -253,7 +258,7 @@ class IndexRun:
             place += keys.step
 
     def _place_of(self, fingerprint: int, offset: int, *, lowest: int = 0) -> int:
-        """How many entries are less than this one. lowest: 1 for the number of the page where it would be."""
+        """Return how many entries sort before (fingerprint, offset), or with `lowest=1` the leaf page for it."""
         place = 0
         for level in range(len(self.layout.levels) - 1, lowest - 1, -1):
             hashes, offsets = self._page(level, place)
@@ -264,7 +269,7 @@ class IndexRun:
         return place
 
     def _page(self, level: int, number: int) -> tuple[memoryview, memoryview]:
-        """Its fingerprints and its offsets."""
+        """Return the fingerprints and the offsets in one page of the B-tree, through the cache."""
         return self._read_cache.page(self._owner, (level, number), self._read_page)
 
     def _read_page(self, place: tuple[int, int]) -> tuple[memoryview, memoryview]:
@@ -274,17 +279,17 @@ class IndexRun:
         return view[: 8 * count].cast("Q"), view[OFFSETS_START : OFFSETS_START + 4 * count].cast("I")
 
 
-# A step reads, merges or verifies about so many pages.
+# One step of background work reads, merges or verifies about this many pages.
 STEP_PAGES: Final = 512
 _FLUSHED_PAGES_MIN: Final = 32
 _NO_ENTRIES: Final = IndexEntries(np.empty(0, np.uint64), np.empty(0, np.uint32))
 
-# Writes pages with these contents, from this number on.
+# A function that writes pages, given the number of the first page and a matrix with one page's content per row.
 _Write = Callable[[int, NDArray[np.uint8]], None]
 
 
 def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) -> tuple[RunHeader, list[IndexEntries]]:
-    """The content of the segment's run."""
+    """Return the header and the entries of the index run for one segment."""
     entries, bounds = entries_of(hasher, segment)
     hashes, number = entries.hashes, manifest.number
     id_keys = int(np.searchsorted(hashes, np.uint64(OTHER_KEYS)))
@@ -297,7 +302,7 @@ def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) 
 
 
 def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
-    """heads: of consecutive segments, oldest first."""
+    """Return the header of the run that results from merging consecutive runs, whose headers are given oldest first."""
     first, last = heads[0], heads[-1]
     count, id_keys, other_keys = map(sum, zip(*((it.count, it.id_keys, it.other_keys) for it in heads), strict=True))
     bounds = widest(head.bounds for head in heads)
@@ -307,7 +312,7 @@ def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
 
 
 def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntries]:
-    """The entries of the runs in these files, which are in order. Raises PageDamagedError."""
+    """Yield the entries of the run files in `runs` (oldest first) in sorted order. Raises PageDamagedError."""
     base = next(iter(runs.values())).base
     with ExitStack() as opened:
         sources = []
@@ -316,7 +321,8 @@ def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntr
                 raise PageDamagedError(name, 0)
             sources.append(_MergeInput(opened.enter_context(closing(disk.open(name))), head, base))
         while sources := [source for source in sources if source.refill(STEP_PAGES // len(runs))]:
-            # All entries up to the least of the last ones have been read. Of equal ones, older runs come first.
+            # Every entry up to the smallest of the inputs' last buffered fingerprints has been read, and can be
+            # emitted. Among equal fingerprints, older runs go first.
             limit, owner = min((source.held.hashes[-1], place) for place, source in enumerate(sources))
             entries = _joined([source.take(limit, is_included=at <= owner) for at, source in enumerate(sources)])
             order = np.argsort(entries.hashes, kind="stable")
@@ -330,15 +336,16 @@ def _joined(parts: Sequence[IndexEntries]) -> IndexEntries:
 
 
 class _MergeInput:
-    """A run that is being merged. held: entries that were read and not taken, with offsets from the new base."""
+    """Reads one input run of a merge through a buffer."""
 
     def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
         self._pages, self._shift = PagedFile(file, start=head.encode()), np.uint32(head.base - base)
         self._page, self._left = (RunLayout(head).levels or [(0, 0)])[0]
+        # The entries that were read but not yet taken. Their offsets are relative to the merged run's base.
         self.held = _NO_ENTRIES
 
     def refill(self, pages: int) -> bool:
-        """Hold about so many pages. Returns whether it has entries."""
+        """Fill the buffer up to about `pages` pages, and return whether it has any entries."""
         count = min(self._left, (max(1, pages) - len(self.held) // PAGE_ENTRIES) * PAGE_ENTRIES)
         if count > 0:
             pages = -(-count // PAGE_ENTRIES)
@@ -357,7 +364,10 @@ class _MergeInput:
 
 
 def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
-    """Write the run, read it back, and only then give it this name. Raises as `write_file`, and CorruptionError."""
+    """Write a run to a temporary file, verify it, and only then rename it to `name`.
+
+    Raises the errors of `write_file`, and CorruptionError.
+    """
     temporary = temporary_name(name)
     if disk.exists(temporary):
         disk.remove(temporary)
@@ -378,7 +388,7 @@ def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEnt
 
 
 def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
-    """Write the run into an empty file, a step for each part of its entries."""
+    """Write a run into an empty file, yielding after each of the `parts` of its entries."""
     layout, start = RunLayout(head), head.encode()
     file.pwrite(b"".join(PagedContent(start)), 0)
 
@@ -400,14 +410,15 @@ def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) ->
 
 
 class _LevelWriter:
-    """page: the next one to write. left: how many entries are not written yet."""
+    """Writes one level of a run's B-tree, which has `count` entries and starts at `page`."""
 
     def __init__(self, page: int, count: int, write: _Write) -> None:
+        # The number of entries that are not written yet.
         self._page, self.left, self._write = page, count, write
         self._held = _NO_ENTRIES
 
     def add(self, entries: IndexEntries) -> IndexEntries:
-        """Returns the first entry of each page that is complete now."""
+        """Add entries, write the pages that are now full, and return their first entries for the next level up."""
         held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
@@ -422,10 +433,11 @@ class _LevelWriter:
 
 
 class _FilterWriter:
-    """Fills the filter a window of pages at a time. first: the number of the window's first block."""
+    """Writes a run's Bloom filter from sorted fingerprints, holding only a window of its pages in memory."""
 
     def __init__(self, shape: FilterShape, write: _Write) -> None:
         self._shape, self._write = shape, write
+        # The number of the first block in the window.
         self._first = 0
         self._blocks = self._window()
 

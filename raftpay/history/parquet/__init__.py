@@ -1,1 +1,1 @@
-"""Writes and reads the Parquet files of sealed history."""
+"""Writes and reads the Parquet files in which sealed segments are stored. store.py is the entry point."""

@@ -1,15 +1,14 @@
-"""Columns as a Parquet file.
+"""Encodes a table's columns as a Parquet file, and decodes such files, without a Parquet library.
 
-Numbers are stored as differences, in as few bits as each 32 of them need; texts one after the other, compressed, after
-their lengths. Each row group has the least and the greatest value of every column, so queries need not read all groups.
-codec.py reads the files, and so do DuckDB and anything else that knows Parquet.
+Numbers are stored as deltas, bit-packed in groups of 32. Strings are stored as their lengths and then their bytes,
+compressed. Each row group has the minimum and maximum of every column, so queries need not read all groups. DuckDB and
+any other Parquet reader can read the files.
 
-The format: https://parquet.apache.org/docs/file-format/ (numbers in comments are those of parquet.thrift).
+The decoder here is several times as fast as DuckDB, which makes a Python object of each string. Its speed decides how
+fast a node catches up with its peers and rebuilds its index. It needs the compiled module, and reads only files from
+this encoder. The caller compares the rows with their digest.
 
-Reads the files that codec.py writes, several times as fast as DuckDB, which makes an object of each text.
-That sets the pace at which a node takes in the history of its peers, and rebuilds its index.
-
-It needs the compiled module, and knows no other kind of Parquet. The caller compares the rows with their digest.
+The format is at https://parquet.apache.org/docs/file-format/. Field numbers are those of parquet.thrift.
 """
 
 from array import array
@@ -39,24 +38,24 @@ from raftpay.history.parquet.thrift import (
 )
 from raftpay.ledger.row import new_texts
 
-# About 4 groups per segment that can be read separately.
+# This size gives a segment about four row groups, which a query can read separately.
 ROW_GROUP_ROWS: Final = 32_768
 MAGIC: Final = b"PAR1"
-# The writer's own version, not the release's: the same rows then give the same bytes until this module changes.
+# This is the encoder's version and not the release's, so the same rows give the same bytes until the encoder changes.
 AUTHOR: Final = b"raftpay version 0.2.0"
-# Higher levels take several times as long and save nothing.
+# Higher compression levels take several times as long and save no space on this data.
 _ZSTD_LEVEL: Final = 1
 _BLOCK: Final = 128
 _MINIBLOCK: Final = 32
 _POWERS: Final = np.uint64(1) << np.arange(64, dtype=np.uint64)
 
-# Numbers of the format.
+# These are enum values from parquet.thrift.
 _INT32, _INT64, _BYTE_ARRAY = map(int32, (1, 2, 6))
 _DELTA_BINARY_PACKED, _DELTA_LENGTH_BYTE_ARRAY = map(int32, (5, 6))
 _UNCOMPRESSED, _ZSTD = map(int32, (0, 6))
 _REQUIRED, _DATA_PAGE, _RLE = map(int32, (0, 0, 3))
-# What schema and metadata say of a column, by its type in the table: the type that is stored, and what it stands for.
-# The latter is said twice, as the format requires: as ConvertedType (6) and as LogicalType (10).
+# For each kind of column, these give the Parquet schema fields for its physical type and for its logical type. The
+# format requires the logical type twice: as ConvertedType (field 6) and as LogicalType (field 10).
 _TEXT: Final = {1: _BYTE_ARRAY}, {6: int32(0), 10: struct({1: struct({})})}
 _TYPES: Final = {
     "<i8": ({1: _INT64}, {}),
@@ -68,14 +67,13 @@ _TYPES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class _Page:
-    """The cells of one column in a row group, with their head. size_unpacked: of both, before compression.
-
-    least, greatest: of the cells, as the format stores single ones.
-    """
+    """One encoded Parquet data page, with its header. It holds the values of one column in one row group."""
 
     data: bytes
     count: int
+    # The size of the header and the values before compression.
     size_unpacked: int
+    # The minimum and the maximum value, encoded as Parquet's statistics require.
     least: bytes
     greatest: bytes
 
@@ -85,7 +83,7 @@ class _NumberColumn:
 
     def __init__(self, cells: Numbers, dtype: str) -> None:
         self.type, self.meaning = _TYPES[dtype]
-        # The format has no numbers of 16 bits.
+        # Parquet has no 16-bit integers, so these are stored in 32 bits.
         self._cells = cells.astype("<u4" if dtype == "<u2" else dtype, copy=False)
 
     def page(self, rows: slice) -> _Page:
@@ -104,7 +102,7 @@ def _page_of_numbers(cells: Numbers, least: bytes, greatest: bytes) -> _Page:
 
 @lru_cache(maxsize=16)
 def _page_of_one_number(cell: bytes, count: int) -> _Page:
-    """Most ledgers leave some columns 0."""
+    """Return the page for a column that repeats one number. It is cached, because most ledgers leave some columns 0."""
     return _page_of_numbers(np.frombuffer(cell * count, f"<i{len(cell)}"), cell, cell)
 
 
@@ -133,7 +131,7 @@ class _TextColumn:
 
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
     cells = bytearray(_packed(lengths))
-    # In pieces, so that the event loop gets its turns.
+    # Copy a megabyte at a time, so that the event loop's thread can take the GIL in between.
     for at in range(0, len(utf8), 1 << 20):
         cells += utf8[at : at + (1 << 20)]
     data = zstd.compress(cells, _ZSTD_LEVEL)
@@ -144,7 +142,7 @@ def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[b
 
 
 def _unpacks_to(data: bytes, cells: bytearray) -> bool:
-    """In pieces, because a page of metadata may have 100 MB."""
+    """Return whether `data` decompresses to `cells`, comparing in pieces because a page may have 100 MB."""
     reader, at = zstd.ZstdDecompressor(), 0
     while not reader.eof:
         piece = reader.decompress(b"" if at else data, 1 << 20)
@@ -156,8 +154,8 @@ def _unpacks_to(data: bytes, cells: bytearray) -> bool:
 
 @lru_cache(maxsize=8)
 def _page_of_one_text(text: bytes, count: int) -> _Page:
-    """Most ledgers leave some columns empty, and many have one caller."""
-    # Unlike `*`, a long join lets other threads run.
+    """Return the page for a column that repeats one string. It is cached, because such columns are common."""
+    # `join` is used because it releases the GIL on long inputs, and repeating with `*` does not.
     return _page_of_texts(np.full(count, len(text), "<i4"), b"".join([text] * count), (text, text))
 
 
@@ -167,7 +165,7 @@ def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> by
 
 
 def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
-    """The file. columns: at least one row. about: goes into its metadata."""
+    """Encode `columns`, which must have at least one row, as a Parquet file with the key-value metadata `about`."""
     stored: dict[str, _NumberColumn | _TextColumn] = {
         "row": _NumberColumn(np.arange(columns.first, columns.last), "<i8"),
         **{name: _TextColumn(columns.texts[name]) for name in columns.table.texts},
@@ -192,14 +190,14 @@ def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
     ]
     _, foot = struct(
         {
-            # Always 1, says parquet.thrift, whatever encodings are used.
+            # parquet.thrift says that the file version is always 1, whatever encodings are used.
             1: int32(1),
             2: list_of(schema),
             3: int64(len(columns)),
             4: list_of(groups),
             5: list_of([struct({1: binary(key.encode()), 2: binary(value.encode())}) for key, value in about.items()]),
             6: binary(AUTHOR),
-            # Least and greatest follow the order of the type.
+            # The `column_orders` field says that each minimum and maximum follows the natural order of its type.
             7: list_of([struct({1: struct({})})] * len(stored)),
         }
     )
@@ -207,7 +205,7 @@ def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
 
 
 def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: int) -> Value:
-    """What the metadata say of a page. place: where it is in the file."""
+    """Return the footer's ColumnChunk struct for a page that is at the offset `place` in the file."""
     described = {
         **column.type,
         2: list_of([column.encoding]),
@@ -219,20 +217,20 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: i
         9: int64(place),
         12: struct({3: int64(0), 5: binary(page.greatest), 6: binary(page.least)}),
     }
-    # file_offset (2) is deprecated, and 0 when the metadata are only in the footer.
+    # The field file_offset (2) is deprecated, and must be 0 when the metadata is only in the footer.
     return struct({2: int64(0), 3: struct(described)})
 
 
 def _packed(cells: Numbers) -> bytes:
-    """Encodes numbers of 32 or 64 bits as DELTA_BINARY_PACKED."""
+    """Encode numbers of 32 or 64 bits as DELTA_BINARY_PACKED."""
     signed = np.ascontiguousarray(cells).view(f"<i{cells.itemsize}")
     head = varint(_BLOCK) + varint(_BLOCK // _MINIBLOCK) + varint(len(cells)) + zigzag(int(signed[0]))
     return head + (native.sealing.packed_deltas if native.IS_COMPILED else packed_deltas)(signed)
 
 
 def packed_deltas(signed: Numbers) -> bytes:
-    """The blocks: each has its least delta, the widths of its miniblocks, then the deltas less the least one."""
-    # Differences wrap around, and so do the sums that a reader makes of them.
+    """Encode the blocks of DELTA_BINARY_PACKED. Each has its minimum delta, its bit widths, and its deltas."""
+    # A difference may overflow. That is harmless, because the reader's sums wrap around in the same way.
     deltas = np.diff(signed).astype(np.int64, copy=False)
     if not len(deltas):
         return b""
@@ -258,7 +256,7 @@ def packed_deltas(signed: Numbers) -> bytes:
     return b"".join(parts)
 
 
-# What arbitrary bytes can make the code here raise.
+# The decoder may raise any of these exceptions when it is given corrupt bytes.
 DECODE_ERRORS: Final = (
     ValueError,
     LookupError,
@@ -272,7 +270,7 @@ _LENGTH_BYTES: Final = 4
 
 
 def own_footer(data: bytes) -> Fields | None:
-    """The metadata of the file; None unless it was written by codec.py, and they are intact."""
+    """Return the file's footer if it is intact and this module wrote and can decode the file, or else None."""
     end = len(data) - len(MAGIC) - _LENGTH_BYTES
     if not (native.IS_COMPILED and data.startswith(MAGIC) and data.endswith(MAGIC)):
         return None
@@ -288,7 +286,7 @@ def metadata_of(footer: Fields) -> dict[str, str]:
 
 
 def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> TableColumns:
-    """Raises one of ERRORS unless the file has these rows."""
+    """Decode a Parquet file's columns. Raises one of DECODE_ERRORS unless it has exactly the given `rows`."""
     if [column[4].decode() for column in footer[2][1:]] != ["row", *table.texts, *table.numbers]:
         raise ValueError("it has other columns")
     texts = {name: new_texts() for name in table.texts}
@@ -308,7 +306,8 @@ def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> 
                 _unpack(page, numbers[name][done : done + count])
             else:
                 _unpack(page, cells := np.empty(count, np.int64))
-                numbers[name][done : done + count] = cells  # Sums of 32 bits wrap around.
+                # The cast wraps around at 32 bits, as the encoder's deltas did.
+                numbers[name][done : done + count] = cells
         done += count
     if done != len(rows) or not np.array_equal(numbers.pop("row"), np.arange(rows.start, rows.stop)):
         raise ValueError(f"it does not have the rows {rows.start} to {rows.stop - 1} in order")
@@ -316,7 +315,7 @@ def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> 
 
 
 def _unpack(page: bytes, cells: Ints) -> int:
-    """Fills the cells with the numbers at the start of the page. Returns where they end."""
+    """Decode the delta-packed numbers at the start of `page` into `cells`, and return the offset at which they end."""
     reader = ThriftReader(page, 0)
     if (reader.varint(), reader.varint(), reader.varint()) != (128, 4, len(cells)):
         raise ValueError("a page has other blocks than expected")

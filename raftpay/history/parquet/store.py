@@ -1,9 +1,9 @@
-"""Segment files: written by codec.py, read by codec.py or else by DuckDB, which also wrote those of
-the first releases. sql.py has the rest of what DuckDB is used for.
+"""Converts between a segment's columns and its Parquet files, behind the `TableStore` interface.
 
-DuckDB wants a path, while the disk seam gives bytes; an in-memory file (memfd) is both, or on macOS a temporary file.
-DuckDB is loaded on first use, because it takes some 50 MB and a third of a second. It runs on one thread off the event
-loop, mostly without holding the interpreter.
+codec.py writes the files and usually reads them. DuckDB reads the others: those that the first releases wrote with it,
+and all files if the compiled module is missing. DuckDB needs a path while `Disk` gives bytes, so the bytes go into an
+in-memory file (memfd), or on macOS a temporary file. DuckDB is loaded on first use, because that takes some 50 MB and a
+third of a second. It runs on one thread off the event loop, mostly without holding the GIL.
 """
 
 # ruff: noqa: S608  (only column names, numbers and quoted texts of our own are put into SQL here)
@@ -37,7 +37,7 @@ SQL_TYPES: Final = {"<i8": "BIGINT", "<i4": "INTEGER", "<u4": "UINTEGER", "<u2":
 
 @dataclass(frozen=True, slots=True)
 class ExpectedRows:
-    """Which rows a file has."""
+    """The table and the range of rows that a file must contain, according to its segment's manifest."""
 
     table: TableSchema
     first: int
@@ -45,27 +45,27 @@ class ExpectedRows:
 
 
 class TableStore(Protocol):
-    """Makes files from columns and reads them: ParquetStore, or a simpler one in the simulator.
+    """Encodes and decodes the files of segments. Nodes use ParquetStore, and the simulator uses a faster stand-in.
 
-    data: the bytes of a file. name: the file's, for messages. Reading raises CorruptionError for any other kind of
-        file.
+    `data` is the content of a file, and `name` is used in error messages. Reading any other kind of file raises
+    CorruptionError.
     """
 
     def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
-        """Returns a file. columns: at least one row. about: the metadata to put into it."""
+        """Return the bytes of a file that holds `columns` (at least one row) and the metadata `about`."""
 
     def about(self, name: str, data: bytes) -> dict[str, str]:
-        """The metadata of the file."""
+        """Return the key-value metadata that is stored in a file."""
 
     def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
-        """The rows of the file, which must be `rows`, in order."""
+        """Return the columns of a file, which must contain exactly the expected `rows`, in order."""
 
     def rest(self) -> None:
-        """Free resources; the store will not be used for a while."""
+        """Free resources, because the store will not be used for a while."""
 
 
 class ParquetStore:
-    """DuckDB, in memory and on one thread. Calls from several threads wait for each other."""
+    """The TableStore for Parquet files. Its fallback reader, DuckDB, serves one calling thread at a time."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -73,7 +73,7 @@ class ParquetStore:
 
     def _connection(self) -> "DuckDBPyConnection":
         if self._opened is None:
-            # No temporary folder for what exceeds memory: nothing here is larger than a segment.
+            # DuckDB gets no folder to spill to, because nothing here is larger than one segment.
             self._opened = import_module("duckdb").connect(
                 ":memory:",
                 config={
@@ -114,7 +114,7 @@ class ParquetStore:
                 return _checked(name, connection.execute(query).fetchnumpy(), span)
 
             found = fetched(table.numbers, range(rows.first, end))
-            # Making texts holds the interpreter.
+            # Strings are fetched one row group at a time, because creating them holds the GIL.
             for start in range(rows.first, end, ROW_GROUP_ROWS):
                 some = fetched(table.texts, range(start, min(start + ROW_GROUP_ROWS, end)))
                 for text in table.texts:
@@ -123,7 +123,7 @@ class ParquetStore:
         return TableColumns(table, rows.first, texts, numbers)
 
     def rest(self) -> None:
-        """Close the connection: after reading a segment it holds 50 MB, and opening another takes 12 ms."""
+        """Close the DuckDB connection, which holds 50 MB after reading a segment. Reopening takes only 12 ms."""
         with self._lock:
             if self._opened is None:
                 return
@@ -133,7 +133,7 @@ class ParquetStore:
 
     @contextmanager
     def _reading(self, name: str, data: bytes) -> Iterator[tuple["DuckDBPyConnection", str]]:
-        """The connection, and a path to the data."""
+        """Yield the DuckDB connection and a path to `data`. DuckDB's errors become CorruptionError."""
         with memory_file(data) as path, self._lock:
             try:
                 yield self._connection(), path
@@ -150,8 +150,8 @@ def _give_back_memory() -> None:
 
 @contextmanager
 def memory_file(data: bytes) -> Iterator[str]:
-    """A file with these bytes, in memory if the system allows it: a path for this process."""
-    # Not os.memfd_create, which a Python lacks that was built for old systems, as conda's is.
+    """Yield a path at which this process can open these bytes as a file, kept in memory if the system allows."""
+    # libc is called directly, because Python builds for old systems, such as conda's, lack os.memfd_create.
     memfd_create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
     if memfd_create is None or not os.path.isdir("/proc/self/fd"):
         with tempfile.NamedTemporaryFile(prefix="raftpay-segment-") as file:
@@ -181,7 +181,7 @@ def _checked(name: str, found: dict[str, Numbers], span: range) -> dict[str, Num
 
 
 def rows_of(columns: TableColumns) -> dict[str, Numbers]:
-    """The columns as DuckDB reads them, preceded by the row numbers."""
+    """Return the columns as numpy arrays that DuckDB can load, with the row numbers as the first column."""
     return {
         "row": np.arange(columns.first, columns.last, dtype=np.int64),
         **{name: _objects(columns.texts[name]) for name in columns.table.texts},
@@ -190,12 +190,12 @@ def rows_of(columns: TableColumns) -> dict[str, Numbers]:
 
 
 def column_types(table: TableSchema) -> dict[str, str]:
-    """The types of the columns in SQL and in the files, in order."""
+    """Return the SQL type of each column of the table, in the order in which the files store them."""
     return dict.fromkeys(table.texts, "VARCHAR") | {name: SQL_TYPES[dtype] for name, dtype in table.numbers.items()}
 
 
 def _objects(texts: list[str]) -> NDArray[np.object_]:
-    """The texts as an array for DuckDB, built in pieces so that the interpreter is never held for long."""
+    """Convert strings to a numpy object array for DuckDB, in pieces so that the GIL is never held for long."""
     made = np.empty(len(texts), np.object_)
     for first in range(0, len(texts), PIECE_ROWS):
         made[first : first + PIECE_ROWS] = texts[first : first + PIECE_ROWS]

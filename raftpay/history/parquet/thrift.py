@@ -1,18 +1,18 @@
-"""Thrift's compact protocol, as far as the metadata of a Parquet file needs it."""
+"""Encodes and decodes Thrift's compact protocol, as far as the metadata of a Parquet file needs it."""
 
 from collections.abc import Sequence
 from typing import Any, Final
 
-# A value's type in the protocol, and its bytes.
+# An encoded value is its Thrift type code and its bytes.
 Value = tuple[int, bytes]
-# A struct that was read, by the numbers of its fields. Any: their types are those of the format.
+# A decoded struct maps field numbers to values, whose types parquet.thrift defines.
 Fields = dict[int, Any]
-# As a field of a struct, a boolean is only its type.
+# In a struct, a boolean is encoded in its type code and has no bytes.
 FALSE: Final[Value] = (2, b"")
 
 
 def varint(number: int) -> bytes:
-    """The number in groups of seven bits, the lowest first."""
+    """Encode an unsigned number in groups of seven bits, the lowest first."""
     found = bytearray()
     while number >= 0x80:
         found.append(number & 0x7F | 0x80)
@@ -22,7 +22,7 @@ def varint(number: int) -> bytes:
 
 
 def zigzag(number: int) -> bytes:
-    """A number of either sign; small ones are short."""
+    """Encode a signed number so that values near zero are short."""
     return varint(number << 1 if number >= 0 else (-number << 1) - 1)
 
 
@@ -43,14 +43,14 @@ def binary(data: bytes) -> Value:
 
 
 def list_of(items: Sequence[Value]) -> Value:
-    """At least one item; all of one type."""
+    """Encode a Thrift list. There must be at least one item, and all items must have the same type."""
     kind, count = items[0][0], len(items)
     head = bytes([count << 4 | kind]) if count < 15 else bytes([0xF0 | kind]) + varint(count)
     return 9, head + b"".join([data for _, data in items])
 
 
 def struct(fields: dict[int, Value]) -> Value:
-    """fields: by their numbers, which ascend in steps of at most 15."""
+    """Encode a Thrift struct from its fields by number. The numbers must ascend in steps of at most 15."""
     parts, last = list[bytes](), 0
     for number, (kind, data) in fields.items():
         parts += (bytes([(number - last) << 4 | kind]), data)
@@ -59,7 +59,10 @@ def struct(fields: dict[int, Value]) -> Value:
 
 
 class ThriftReader:
-    """Reads what the functions above write. Raises IndexError or ValueError for anything else. at: the next byte."""
+    """Decodes the Thrift values that this module encodes, from the offset `at` on.
+
+    Raises IndexError or ValueError for any other input.
+    """
 
     def __init__(self, data: bytes, at: int) -> None:
         self._data, self.at = data, at

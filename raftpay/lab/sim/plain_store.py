@@ -1,6 +1,4 @@
-"""A Store without DuckDB, a hundred times faster, for simulations and for tests of everything but the Parquet files. It
-stores columns as msgpack with a crc.
-"""
+"""A stand-in for the Parquet store, a hundred times faster, for simulations and tests that are not about Parquet."""
 
 import msgspec
 import numpy as np
@@ -19,7 +17,7 @@ class _File(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlainStore:
-    """A `raftpay.history.parquet.store.Store`."""
+    """A `TableStore` that encodes a segment's columns as msgpack with a crc."""
 
     def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
         numbers = {name: column.tobytes() for name, column in columns.numbers.items()}
@@ -39,7 +37,7 @@ class PlainStore:
         return found
 
     def rest(self) -> None:
-        """Holds no resources."""
+        """Do nothing, because this store holds no resources."""
 
 
 def _read(name: str, data: bytes) -> _File:
