@@ -128,8 +128,8 @@ async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient,
     with before_payments():
         found = await client.lookup_transfers([other for _, _, other in others])
     for (line, payment, other), paid in zip(others, found, strict=True):
-        said = (payment.debit_account, payment.credit_account, payment.amount)
-        if paid is not None and (paid.debit_account, paid.credit_account, paid.amount) == said:
+        expected = (payment.debit_account, payment.credit_account, payment.amount)
+        if paid is not None and (paid.debit_account, paid.credit_account, paid.amount) == expected:
             raise ConfigError(
                 f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {other} at "
                 f"{moment(paid.timestamp)}. A spreadsheet may have changed its zeros. Nothing was sent. Use "

@@ -88,10 +88,10 @@ class LegacyIds:
         # This open-addressing hash table holds 64 bits of each line's hash. A Python set would take five times the
         # memory.
         self._seen = array("Q")
-        self._room = 0
-        self._make_room(min(lines, _LINES_AT_FIRST_MAX) + 1)
+        self._free_slots = 0
+        self._resize(min(lines, _LINES_AT_FIRST_MAX) + 1)
         # For each line content that occurred more than once, this counts the repetitions after the first.
-        self._again: dict[int, int] = {}
+        self._repetitions: dict[int, int] = {}
 
     def id_of(self, payment: Transfer) -> str:
         """Return the id for the next line that has no id of its own."""
@@ -99,11 +99,11 @@ class LegacyIds:
         of_line.update(_encode(_content(payment)))
         digits = of_line.hexdigest()
         if not self._is_new(key := int(digits[:16], 16) or 1):
-            self._again[key] = repetition = self._again.get(key, 0) + 1
+            self._repetitions[key] = repetition = self._repetitions.get(key, 0) + 1
             of_line.update(_encode(repetition))
             digits = of_line.hexdigest()
-        elif not self._room:
-            self._make_room(len(self._seen))
+        elif not self._free_slots:
+            self._resize(len(self._seen))
         return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
     def _is_new(self, key: int) -> bool:
@@ -115,11 +115,11 @@ class LegacyIds:
                 return False
             slot -= 1  # Probing wraps around, because a negative index counts from the end.
         seen[slot] = key
-        self._room -= 1
+        self._free_slots -= 1
         return True
 
-    def _make_room(self, keys: int) -> None:
+    def _resize(self, keys: int) -> None:
         """Resize the hash table so that `keys` keys in all fill two thirds of its slots."""
-        old, self._seen, self._room = self._seen, array("Q", [0]) * (keys * 3 // 2 + 1), keys
+        old, self._seen, self._free_slots = self._seen, array("Q", [0]) * (keys * 3 // 2 + 1), keys
         for key in filter(None, old):
             self._is_new(key)

@@ -37,7 +37,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def meaning(self) -> str:
         """The options that can make the same bytes mean different payments, encoded as text; "" if none is set."""
-        said = (
+        options = (
             self.map,
             self.set,
             self.decimal,
@@ -45,7 +45,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             self.sheet,
             *(["skip"] if self.hidden == "skip" else []),
         )
-        return msgspec.json.encode(said, order="sorted").decode() if any(said) else ""
+        return msgspec.json.encode(options, order="sorted").decode() if any(options) else ""
 
     def check(self) -> None:
         """Raise ConfigError for an unknown encoding, or for options that contain bytes that are not text."""

@@ -126,27 +126,27 @@ class LegacyAdoption:
                 with before_payments():
                     found = await self._client.lookup_transfers(some)
                 if any(found):
-                    return await self._trace(read, name)
+                    return await self._measure_progress(read, name)
         return LegacyProgress(self._names[0]) if self._options.is_lenient else None
 
-    def was_interrupted(self, trace: LegacyProgress) -> bool:
+    def was_interrupted(self, progress: LegacyProgress) -> bool:
         """Return whether interrupting this same command could have left this pattern of sent and unsent lines."""
-        return not trace.has_split_batch and (self._options.workers > 1 or not trace.has_gap)
+        return not progress.has_split_batch and (self._options.workers > 1 or not progress.has_gap)
 
-    async def check(self, trace: LegacyProgress, run: FileRun) -> None:
+    async def check(self, progress: LegacyProgress, run: FileRun) -> None:
         """Raise ConfigError if the user has to confirm that this is the file that the old release began.
 
         Next month's file may share lines with that file, and continuing the old run would leave those lines unpaid.
         """
-        answer = f"{trace.unsent}-{run.content[:4]}"
-        if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(trace):
+        answer = f"{progress.unsent}-{run.content[:4]}"
+        if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(progress):
             return
-        if not trace.has_gap and await self._register.is_recent(trace.paid_at):
+        if not progress.has_gap and await self._register.is_recent(progress.paid_at):
             return
-        more = trace.unsent - len(trace.shown)
+        more = progress.unsent - len(progress.shown)
         parts = [
-            f"{run.file}: {trace.sentence}; {trace.unsent:,} are left. Nothing was sent.",
-            *(f"  {text}" for text in [*trace.shown, *([f"and {more:,} more"] if more else [])]),
+            f"{run.file}: {progress.sentence}; {progress.unsent:,} are left. Nothing was sent.",
+            *(f"  {text}" for text in [*progress.shown, *([f"and {more:,} more"] if more else [])]),
             f"If it is the same file, interrupted, corrected or extended: --rest {answer} pays what is left. A line "
             "that was edited after it was paid counts as left: restore it first, or it is paid again.",
             "Only if all of these are new payments, such as next month's: --run NAME pays all of them, under a new "
@@ -154,38 +154,38 @@ class LegacyAdoption:
         ]
         raise ConfigError("\n".join(parts))
 
-    async def adopt(self, trace: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
+    async def adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
         """Register a new run as the continuation of the old release's work. Another command may register one first."""
-        run = replace(run, base=run.number, adopted=key_of(trace.name))
-        await self._register.record_ids(run, (line.id for line in self._lines(read, trace.name)))
+        run = replace(run, base=run.number, adopted=key_of(progress.name))
+        await self._register.record_ids(run, (line.id for line in self._lines(read, progress.name)))
         begun = await self._register.begin(run)
         # A file with its own ids is never marked as done here: only sending it shows whether an id paid something else.
-        if begun is not None and trace.paid and not (trace.unsent or self._has_ids):
-            has_refused = trace.refused > 0 or any(batch.rejections for batch in read())
+        if begun is not None and progress.paid and not (progress.unsent or self._has_ids):
+            has_refused = progress.refused > 0 or any(batch.rejections for batch in read())
             with before_payments():
-                await self._register.finish(begun, has_refused=has_refused, has_pending=trace.has_pending)
+                await self._register.finish(begun, has_refused=has_refused, has_pending=progress.has_pending)
 
-    async def _trace(self, read: ReadBatches, name: str) -> LegacyProgress:
-        trace, before = LegacyProgress(name), (0, True)
+    async def _measure_progress(self, read: ReadBatches, name: str) -> LegacyProgress:
+        progress, before = LegacyProgress(name), (0, True)
         async for lines, found in self._look_up(self._lines(read, name)):
             unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
             for line, record in zip(lines, found, strict=True):
                 is_sent = line.id not in unused
-                trace.has_gap |= is_sent and trace.unsent > 0
-                trace.has_split_batch |= before == (line.batch, not is_sent)
+                progress.has_gap |= is_sent and progress.unsent > 0
+                progress.has_split_batch |= before == (line.batch, not is_sent)
                 before = (line.batch, is_sent)
                 if record is not None and record.debit_account != FILES:
-                    trace.paid += 1
-                    trace.paid_at = max(trace.paid_at, record.timestamp)
-                    trace.has_pending |= bool(record.flags)
+                    progress.paid += 1
+                    progress.paid_at = max(progress.paid_at, record.timestamp)
+                    progress.has_pending |= bool(record.flags)
                 elif is_sent:
-                    trace.refused += 1
+                    progress.refused += 1
                 else:
-                    trace.unsent += 1
-                    if len(trace.shown) < SHOWN_MAX:
+                    progress.unsent += 1
+                    if len(progress.shown) < SHOWN_MAX:
                         text = describe_payment(line.payment, "", self._options.exponents)
-                        trace.shown.append(f"line {line.number}, not paid: {text}")
-        return trace
+                        progress.shown.append(f"line {line.number}, not paid: {text}")
+        return progress
 
     async def _unused(self, ids: list[str]) -> set[str]:
         """Return the `ids` that the ledger has never seen, as opposed to those that it has refused."""
@@ -320,24 +320,24 @@ class OlderReleases:
         read: ReadBatches = self._read_leniently
         if checked is not None and not (checked.malformed or self._given.is_read_differently):
             read = checked.__iter__
-        trace = await self._adoption.find(read)
-        if trace is None:
+        progress = await self._adoption.find(read)
+        if progress is None:
             return False
         if difference.paid and not has_ids:
             if not all(run.adopted for run in choice.earlier):
                 # Some lines were paid under the register's ids, so adopting the old release's ids would pay them again.
-                if trace.paid and not any(map(self._adoption.is_own, choice.earlier)):
-                    option = shlex.join(["--run", trace.name])
-                    self.hint = f"{trace.sentence}. If that was this file: {option} pays only what it left."
+                if progress.paid and not any(map(self._adoption.is_own, choice.earlier)):
+                    option = shlex.join(["--run", progress.name])
+                    self.hint = f"{progress.sentence}. If that was this file: {option} pays only what it left."
                 return False
-            if trace.paid <= difference.paid and not is_lenient:
+            if progress.paid <= difference.paid and not is_lenient:
                 # The register already knows these payments, and comparing versions also shows altered lines.
                 return False
-        await self._adoption.check(trace, choice.run)
+        await self._adoption.check(progress, choice.run)
         if not has_ids:
             # This lookup is made for its side effect: the min-hashes that it misses are recorded when the run begins.
             await self._register.runs_like(marks)
-        await self._adopt(trace, choice.run, read)
+        await self._adopt(progress, choice.run, read)
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
@@ -350,17 +350,17 @@ class OlderReleases:
         is_lenient = self._options.is_lenient
         if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
             return False
-        trace = await self._adoption.find(self._read_leniently)
-        if trace is None or not (is_lenient or (trace.unsent and self._adoption.was_interrupted(trace))):
+        progress = await self._adoption.find(self._read_leniently)
+        if progress is None or not (is_lenient or (progress.unsent and self._adoption.was_interrupted(progress))):
             return False
-        twin = replace(run, number=number, name=recorded_name(self._options.run), file=self._given.name)
-        await self._adopt(trace, twin, self._read_leniently)
+        duplicate = replace(run, number=number, name=recorded_name(self._options.run), file=self._given.name)
+        await self._adopt(progress, duplicate, self._read_leniently)
         return True
 
-    async def _adopt(self, trace: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
-        await self._adoption.adopt(trace, run, read)
-        if trace.paid:
-            self._on_notice(f"{trace.sentence}. They are not paid again")
+    async def _adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
+        await self._adoption.adopt(progress, run, read)
+        if progress.paid:
+            self._on_notice(f"{progress.sentence}. They are not paid again")
 
     def _read_leniently(self) -> Iterator[LineBatch]:
         """Read the file's lines as release a4edf80 would have sent them, leaving generated ids empty."""

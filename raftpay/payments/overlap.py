@@ -105,10 +105,10 @@ async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: f
         found = list(await client.lookup_transfers(ids))
         places = [place for place, record in enumerate(found) if record is None or hold_status(record) == "expired"]
         if places:
-            _, living = await PaymentSubmitter(client).pay(
+            _, current_ids = await PaymentSubmitter(client).pay(
                 [id_probe(ids[place]) for place in places], deadline_s=deadline_s
             )
-            for place, record in zip(places, await client.lookup_transfers(living), strict=True):
+            for place, record in zip(places, await client.lookup_transfers(current_ids), strict=True):
                 found[place] = record
     return [record if record and record.debit_account != FILES else None for record in found]
 
@@ -283,7 +283,7 @@ class OverlapSearch:
         self._known = Counter[int]()
 
     async def overlap(self) -> Overlap:
-        files = [file for file in self._recent.files.values() if self._concerns(file.run)]
+        files = [file for file in self._recent.files.values() if self._is_comparable(file.run)]
         self._shared = self._checked.sketch.shared_with(file.sketch for file in files)
         related = await self._related(files) if self._shared else []
         other_days = {each.file.run.family for each in related if await self._is_for_another_day(each.file)}
@@ -322,7 +322,7 @@ class OverlapSearch:
                             notes = [register_record(each, "replaced by another file") for each in ours]
                             await submitter.pay(notes, deadline_s=recent.deadline_s)
 
-    def _concerns(self, other: FileRun) -> bool:
+    def _is_comparable(self, other: FileRun) -> bool:
         if self._last is None:
             # --run declares the payments to be new, so only files that were run under the same name are compared.
             return not self._run.name or other.is_named(self._run.name)
@@ -374,8 +374,8 @@ class OverlapSearch:
                 related.append(_Related(file, 2 * matches >= size, True))
             elif same:
                 slight.append((file, same))
-        telling = await self._telling({pair for _, same in slight for pair in same}) if slight else set()
-        related += [_Related(file, False, False) for file, same in slight if not telling.isdisjoint(same)]
+        distinctive = await self._distinctive({pair for _, same in slight for pair in same}) if slight else set()
+        related += [_Related(file, False, False) for file, same in slight if not distinctive.isdisjoint(same)]
         return sorted(related, key=lambda each: each.file.run.begun_at)
 
     async def _new_lines(self) -> Sketch:
@@ -393,7 +393,7 @@ class OverlapSearch:
             sketch.tags.append(line.tag)
         return sketch
 
-    async def _telling(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
+    async def _distinctive(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
         """Return the (key, tag) `pairs` whose reference is distinctive: it has a digit, or no other line has it."""
         tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
         async for _, payment, key, tag in self._lines():

@@ -296,7 +296,7 @@ class FileRegister:
 
         Those of the pointers `own` that do not exist are remembered, so that `begin` creates them.
         """
-        found = dict(zip(pointers, await self._look(pointers), strict=True))
+        found = dict(zip(pointers, await self._lookup(pointers), strict=True))
         self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
         history = next((record.reference for record in found.values() if record is not None), "")
         return await self.runs_of(history) if history else []
@@ -306,7 +306,7 @@ class FileRegister:
         while True:
             # The first request asks for only a few runs, because most files have just one.
             numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_PER_REQUEST if runs else 8))
-            found = await self._look(
+            found = await self._lookup(
                 [each.format(f"{history}:{number}") for number in numbers for each in _RUN_RECORD_IDS]
             )
             for place, number in enumerate(numbers):
@@ -333,7 +333,7 @@ class FileRegister:
 
     async def record_ids(self, run: FileRun, ids: Iterable[str]) -> None:
         """Record the ids of the run's payments, so that a later version of the file can be compared with them."""
-        await self._note_list(run.ids_prefix, ids)
+        await self._record_list(run.ids_prefix, ids)
 
     async def record_paid(self, run: FileRun, paid: Mapping[str, str]) -> FileRun:
         """Record which lines of the run other files have paid, and return the run with `listed` set.
@@ -359,7 +359,7 @@ class FileRegister:
         """Store the sketch in the ledger, and return the (id, text) record that will attach it to the run."""
         text, step = sketch.encode(), REFERENCE_LENGTH_MAX
         name = digest(text)
-        await self._note_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
+        await self._record_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
         return f"file:{run.prefix}:sketch", name
 
     async def sketch(self, run: FileRun) -> Sketch | None:
@@ -374,7 +374,7 @@ class FileRegister:
 
     async def original(self, payments: FileFingerprint) -> OriginalFile | None:
         """Return the first file that contained exactly these payments, or None if there was none."""
-        (found,) = await self._look([f"file:{payments.digest}:same"])
+        (found,) = await self._lookup([f"file:{payments.digest}:same"])
         if found is None:
             return None
         content, lines, has_jumps = found.reference.split(" ")
@@ -388,14 +388,14 @@ class FileRegister:
         """Return the (id, text) record for `begin` that marks the run's file as the first with these payments."""
         has_jumps = any(payments.jumps) and not run.has_ids
         if has_jumps:
-            await self._note_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
+            await self._record_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
         return f"file:{payments.digest}:same", f"{run.content} {run.lines} {has_jumps:d}"
 
     async def reads_dialects(self, run: FileRun) -> bool:
         """Return whether the run reads all CSV dialects. Runs that go back to 0.2.0 or earlier do not."""
-        return (await self._look([run.dialects_record_id]))[0] is not None
+        return (await self._lookup([run.dialects_record_id]))[0] is not None
 
-    async def _note_list(self, prefix: str, items: Iterable[str]) -> None:
+    async def _record_list(self, prefix: str, items: Iterable[str]) -> None:
         await self._open_accounts()
         await self.record((f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
 
@@ -411,7 +411,7 @@ class FileRegister:
 
     async def _list(self, prefix: str) -> AsyncIterator[list[str]]:
         for first in count(1, _RUNS_PER_REQUEST):
-            found = await self._look([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
+            found = await self._lookup([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
             given = (each for record in found if record is not None for each in record.reference.split(" "))
             while some := list(islice(given, ITEMS_PER_REQUEST)):
                 yield some
@@ -446,7 +446,7 @@ class FileRegister:
                 )
         self._now_ns = outcomes[0].timestamp
 
-    async def _look(self, ids: Sequence[str]) -> list[TransferRecord | None]:
+    async def _lookup(self, ids: Sequence[str]) -> list[TransferRecord | None]:
         with before_payments():
             found = await self._client.lookup_transfers(ids)
         # Ignore transfers that are not register records, since an ordinary payment may happen to have such an id.

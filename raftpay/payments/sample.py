@@ -212,11 +212,11 @@ class SampleTown:
         self._kinds = bytearray()
         self._ids: list[str] = []
         self._left = array("q")
-        self._quarters: list[_MarketAccounts] = []
-        self._settle()
+        self._groups: list[_MarketAccounts] = []
+        self._create_accounts()
 
-    def _settle(self) -> None:
-        dice = random.Random(f"{self._options.seed} accounts")
+    def _create_accounts(self) -> None:
+        rng = random.Random(f"{self._options.seed} accounts")
         first = 0
         for market, account_count in zip(_MARKETS, self._market_counts(), strict=True):
             members: dict[int, list[int]] = {EMPLOYER: [], LANDLORD: [], SHOP: [], PERSON: []}
@@ -224,9 +224,9 @@ class SampleTown:
                 kind = _kind_of(number - first)
                 members[kind].append(number)
                 self._kinds.append(kind)
-                self._ids.append(_iban(market.country, dice.randrange(10**18)))
+                self._ids.append(_iban(market.country, rng.randrange(10**18)))
                 self._left.append(self._limit(market) if kind == PERSON else 0)
-            self._quarters.append(_MarketAccounts(market, members))
+            self._groups.append(_MarketAccounts(market, members))
             first += account_count
 
     def _market_counts(self) -> list[int]:
@@ -244,43 +244,43 @@ class SampleTown:
 
     def account_rows(self) -> Iterator[tuple[str, ...]]:
         """Yield a CSV row for each account."""
-        dice = random.Random(f"{self._options.seed} names")
-        for market, members in self._quarters:
+        rng = random.Random(f"{self._options.seed} names")
+        for market, members in self._groups:
             for number in sorted(number for kind in members.values() for number in kind):
                 kind = self._kinds[number]
                 limit = money.format(self._limit(market), market.currency) if kind == PERSON else ""
                 flag = _OVERDRAFT_FLAG if kind == PERSON else ""
-                yield self._ids[number], market.currency, str(kind), _name(dice, kind), flag, limit
+                yield self._ids[number], market.currency, str(kind), _name(rng, kind), flag, limit
 
     def payment_rows(self) -> Iterator[tuple[str, ...]]:
         """Yield a CSV row for each payment. Call this only once, because it uses up the people's overdraft limits."""
-        dice = random.Random(f"{self._options.seed} payments")
-        weights = [quarter.market.share for quarter in self._quarters]
+        rng = random.Random(f"{self._options.seed} payments")
+        weights = [group.market.share for group in self._groups]
         options = self._options
         for number in range(options.payments):
-            quarter = dice.choices(self._quarters, weights)[0]
-            row = self._payment(dice, quarter, f"pay-{options.seed}-{number + 1:09d}")
+            group = rng.choices(self._groups, weights)[0]
+            row = self._payment(rng, group, f"pay-{options.seed}-{number + 1:09d}")
             is_flawed = (number + 1) * options.flawed // options.payments > number * options.flawed // options.payments
             # A message gets no malformed amounts (fault 0), because one would cause the whole message to be refused.
             fault = 1 + number % 3 if options.is_iso else number % 4
             yield _flawed(row, fault) if is_flawed else row
 
-    def _payment(self, dice: random.Random, quarter: _MarketAccounts, payment_id: str) -> tuple[str, ...]:
-        market, members = quarter
-        kind = _payment_kind(dice)
-        person, shop = dice.choice(members[PERSON]), dice.choice(members[SHOP])
-        amount = _amount(dice, kind, market)
+    def _payment(self, rng: random.Random, group: _MarketAccounts, payment_id: str) -> tuple[str, ...]:
+        market, members = group
+        kind = _payment_kind(rng)
+        person, shop = rng.choice(members[PERSON]), rng.choice(members[SHOP])
+        amount = _amount(rng, kind, market)
         if kind in (RENT, CARD) and self._left[person] < amount:
-            kind, amount = SALARY, _amount(dice, SALARY, market)
-        month = dice.choice(_MONTHS)
+            kind, amount = SALARY, _amount(rng, SALARY, market)
+        month = rng.choice(_MONTHS)
         if kind == SALARY:
-            debit, credit, reference = dice.choice(members[EMPLOYER]), person, f"Salary {month}"
+            debit, credit, reference = rng.choice(members[EMPLOYER]), person, f"Salary {month}"
         elif kind == RENT:
-            debit, credit, reference = person, dice.choice(members[LANDLORD]), f"Rent, {month}"
+            debit, credit, reference = person, rng.choice(members[LANDLORD]), f"Rent, {month}"
         elif kind == REFUND:
-            debit, credit, reference = shop, person, f"Refund of {dice.randrange(10**8):08d}"
+            debit, credit, reference = shop, person, f"Refund of {rng.randrange(10**8):08d}"
         else:
-            debit, credit, reference = person, shop, f"Card {dice.randrange(10**4):04d}"
+            debit, credit, reference = person, shop, f"Card {rng.randrange(10**4):04d}"
         if kind in (RENT, CARD):
             self._left[person] -= amount
         text = money.format(amount, market.currency)
@@ -303,8 +303,8 @@ def _kind_of(place: int) -> int:
     return PERSON
 
 
-def _payment_kind(dice: random.Random) -> int:
-    hundredth = dice.randrange(100)
+def _payment_kind(rng: random.Random) -> int:
+    hundredth = rng.randrange(100)
     for kind, share in _PAYMENT_SHARES:
         if hundredth < share:
             return kind
@@ -312,27 +312,27 @@ def _payment_kind(dice: random.Random) -> int:
     return CARD
 
 
-def _amount(dice: random.Random, kind: int, market: Market) -> int:
+def _amount(rng: random.Random, kind: int, market: Market) -> int:
     """Return a random amount in minor units. Card payments are mostly small; rents and salaries are round."""
     unit = market.unit
     if kind == SALARY:
-        return dice.randrange(1800, 6200) // 10 * 10 * unit
+        return rng.randrange(1800, 6200) // 10 * 10 * unit
     if kind == RENT:
-        return dice.randrange(400, 1600) // 5 * 5 * unit
+        return rng.randrange(400, 1600) // 5 * 5 * unit
     # Squaring the smaller of two random numbers makes most amounts small, while a few exceed a hundred euros.
-    throw = min(dice.randrange(1, 1400), dice.randrange(1, 1400))
+    throw = min(rng.randrange(1, 1400), rng.randrange(1, 1400))
     return 1 + throw * throw * unit // 10_000
 
 
-def _name(dice: random.Random, kind: int) -> str:
-    surname = dice.choice(_SURNAMES)
+def _name(rng: random.Random, kind: int) -> str:
+    surname = rng.choice(_SURNAMES)
     if kind == EMPLOYER:
         return f"{surname} Works"
     if kind == LANDLORD:
         return f"{surname} Housing"
     if kind == SHOP:
-        return f"{surname} {dice.choice(_TRADES)}"
-    return f"{dice.choice(_NAMES)} {surname}"
+        return f"{surname} {rng.choice(_TRADES)}"
+    return f"{rng.choice(_NAMES)} {surname}"
 
 
 def _iban(country: str, number: int) -> str:

@@ -110,7 +110,7 @@ class PaymentSubmitter:
         open_ = {} if answers == numbers else dict(enumerate(payments))
         asked: set[int] = set()
         while open_:
-            await self._look_again(list(open_.values()), answers, deadline_s)
+            await self._recheck_existing(list(open_.values()), answers, deadline_s)
             following: dict[int, Transfer] = {}
             for (place, sent), number in zip(open_.items(), answers, strict=True):
                 if place in asked and number == _UNUSED:
@@ -132,9 +132,9 @@ class PaymentSubmitter:
                 answers = list(outcomes.numbers)
         return numbers, ids
 
-    async def _look_again(self, transfers: Sequence[Transfer], numbers: list[int], deadline_s: float) -> None:
+    async def _recheck_existing(self, transfers: Sequence[Transfer], numbers: list[int], deadline_s: float) -> None:
         """Look up payments whose ids already existed, and correct their results, as for a hold that has expired."""
-        doubtful = [place for place, number in enumerate(numbers) if self._is_doubtful(transfers[place], number)]
+        doubtful = [place for place, number in enumerate(numbers) if self._needs_recheck(transfers[place], number)]
         if not doubtful:
             return
         found = await self._client.lookup_transfers([transfers[place].id for place in doubtful], deadline_s=deadline_s)
@@ -143,14 +143,14 @@ class PaymentSubmitter:
                 # The transfer is gone, so a standby was promoted between the requests. The next write will say so.
                 raise OutcomeUnknown(f"{transfers[place].id} was in the ledger a moment ago", "Send the same again")
             is_paid = self._may_differ and is_same_payment(record, transfers[place])
-            numbers[place] = self._second_look(record, _EXISTS if is_paid else numbers[place])
+            numbers[place] = self._result_of_record(record, _EXISTS if is_paid else numbers[place])
 
-    def _is_doubtful(self, sent: Transfer, number: int) -> bool:
+    def _needs_recheck(self, sent: Transfer, number: int) -> bool:
         if number != _EXISTS:
             return number in _EXISTS_OTHERWISE
         return bool(self._since or sent.flags & TransferFlag.PENDING)
 
-    def _second_look(self, record: TransferRecord, number: int) -> int:
+    def _result_of_record(self, record: TransferRecord, number: int) -> int:
         if record.debit_account == FILES and number != _EXISTS:
             return int(FileResult.REPLACED)
         if hold_status(record) == "expired":

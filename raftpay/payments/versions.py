@@ -146,18 +146,18 @@ class EarlierPayments:
     def __init__(self, exponents: Mapping[str, int], *, has_ids: bool) -> None:
         self._exponents = exponents
         self._has_ids = has_ids
-        self._base = sqlite3.connect("", isolation_level=None)
+        self._database = sqlite3.connect("", isolation_level=None)
         # The column `given` has the id that the earlier version gave the payment, or "" if it gave none.
-        self._base.execute(
+        self._database.execute(
             "CREATE TABLE payment (line INTEGER, given TEXT, content BLOB, id TEXT UNIQUE, text TEXT, taken INTEGER)"
         )
-        self._base.execute("CREATE INDEX by_content ON payment (given, content, taken, line)")
-        self._base.execute("CREATE INDEX by_line ON payment (line)")
-        self._base.execute("CREATE INDEX by_content_alone ON payment (content)")
+        self._database.execute("CREATE INDEX by_content ON payment (given, content, taken, line)")
+        self._database.execute("CREATE INDEX by_line ON payment (line)")
+        self._database.execute("CREATE INDEX by_content_alone ON payment (content)")
         # This table has the earlier versions' own ids with which nothing was paid.
-        self._base.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
+        self._database.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
         # One transaction covers everything, which is fastest, and the database need not survive a crash.
-        self._base.execute("BEGIN")
+        self._database.execute("BEGIN")
         self._difference = VersionDifference()
         # The unpaid lines to show. `_altered` has those that resemble an earlier payment, by its rowid, and `_unpaid`
         # the rest.
@@ -176,15 +176,16 @@ class EarlierPayments:
         """
         for run in runs:
             since = 0 if run.listed else runs[0].since
-            takes = is_final and not run.has_ids
-            submitter, line = PaymentSubmitter(client, is_retry=takes), 2
+            spends_ids = is_final and not run.has_ids
+            submitter, line = PaymentSubmitter(client, is_retry=spends_ids), 2
             async for ids in register.ids(run):
                 asked = [
-                    register_record(each, "replaced by a later version") if takes else id_probe(each) for each in ids
+                    register_record(each, "replaced by a later version") if spends_ids else id_probe(each)
+                    for each in ids
                 ]
                 with before_payments():
-                    _, living = await submitter.pay(asked, deadline_s=deadline_s)
-                    found = await client.lookup_transfers(living, deadline_s=deadline_s)
+                    _, current_ids = await submitter.pay(asked, deadline_s=deadline_s)
+                    found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
                 rows = [
                     (
                         line + place,
@@ -199,10 +200,10 @@ class EarlierPayments:
                     # Skip register records, and payments that used one of these ids before this file was first run.
                     if record is not None and record.debit_account != FILES and record.timestamp > since
                 ]
-                self._base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
+                self._database.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
                 if run.has_ids:
                     unpaid = [(given,) for given, record in zip(ids, found, strict=True) if record is None]
-                    self._base.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
+                    self._database.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
                 line += len(ids)
 
     async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
@@ -211,12 +212,12 @@ class EarlierPayments:
 
         Return False if one of them has been paid since `read`, in which case the comparison must be repeated.
         """
-        submitter, ids = PaymentSubmitter(client, is_retry=True), self._base.execute("SELECT given FROM unpaid")
+        submitter, ids = PaymentSubmitter(client, is_retry=True), self._database.execute("SELECT given FROM unpaid")
         while some := ids.fetchmany(ITEMS_PER_REQUEST):
             notes = [register_record(given, "replaced by a later version") for (given,) in some]
             with before_payments():
-                _, living = await submitter.pay(notes, deadline_s=deadline_s)
-                found = await client.lookup_transfers(living, deadline_s=deadline_s)
+                _, current_ids = await submitter.pay(notes, deadline_s=deadline_s)
+                found = await client.lookup_transfers(current_ids, deadline_s=deadline_s)
             if any(record is not None and record.debit_account != FILES for record in found):
                 return False
         return True
@@ -224,35 +225,37 @@ class EarlierPayments:
     def take(self, line: int, payment: Transfer) -> str | None:
         """Return the id with which this line is already paid, or None. Each earlier payment can cover only one line."""
         content = content_of(payment)
-        self._base.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
+        self._database.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
-        row = self._base.execute(query, (payment.id,)).fetchone()
+        row = self._database.execute(query, (payment.id,)).fetchone()
         if row and row[3] != content:
             self._difference.has_altered_id = True
-            self._miss(line, payment, row[0])
+            self._count_unpaid(line, payment, row[0])
             return None
-        row = row or self._base.execute(f"{query} AND content = ? ORDER BY line LIMIT 1", ("", content)).fetchone()
+        row = row or self._database.execute(f"{query} AND content = ? ORDER BY line LIMIT 1", ("", content)).fetchone()
         if row is None:
-            is_repeated = self._base.execute("SELECT 1 FROM payment WHERE content = ? LIMIT 1", (content,)).fetchone()
+            is_repeated = self._database.execute(
+                "SELECT 1 FROM payment WHERE content = ? LIMIT 1", (content,)
+            ).fetchone()
             self._difference.repeated += bool(is_repeated)
-            self._miss(line, payment, self._same_place(line - self._shift, content))
+            self._count_unpaid(line, payment, self._same_place(line - self._shift, content))
             return None
         rowid, before, payment_id, _ = row
-        self._base.execute("UPDATE payment SET taken = ? WHERE rowid = ?", (line, rowid))
+        self._database.execute("UPDATE payment SET taken = ? WHERE rowid = ?", (line, rowid))
         self._difference.paid += 1
         self._shift = line - before
         return str(payment_id)
 
     def _same_place(self, before: int, content: bytes) -> int | None:
         """Return the rowid of the unmatched payment on old line `before`, if two of payer, payee and amount agree."""
-        rows = self._base.execute("SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (before,))
-        said = msgspec.msgpack.decode(content)[:3]
+        rows = self._database.execute("SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (before,))
+        parties_and_amount = msgspec.msgpack.decode(content)[:3]
         for rowid, paid in rows:
-            if sum(map(eq, said, msgspec.msgpack.decode(paid)[:3])) >= 2:
+            if sum(map(eq, parties_and_amount, msgspec.msgpack.decode(paid)[:3])) >= 2:
                 return int(rowid)
         return None
 
-    def _miss(self, line: int, payment: Transfer, rowid: int | None) -> None:
+    def _count_unpaid(self, line: int, payment: Transfer, rowid: int | None) -> None:
         self._difference.unpaid += 1
         text = describe_payment(payment, payment.id if self._has_ids else "", self._exponents)
         if rowid is not None and rowid not in self._altered and len(self._altered) < SHOWN_MAX:
@@ -263,16 +266,16 @@ class EarlierPayments:
     def difference(self) -> VersionDifference:
         """Return how the file differs from its earlier versions. Call this after `take` for every line."""
         difference = self._difference
-        (difference.gone,) = self._base.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
+        (difference.gone,) = self._database.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
         query = "SELECT text FROM payment WHERE rowid = ? AND taken = 0"
         altered, unpaid = [], self._unpaid
         for rowid, (line, text) in self._altered.items():
-            paid = self._base.execute(query, (rowid,)).fetchone()
+            paid = self._database.execute(query, (rowid,)).fetchone()
             if paid:
                 altered.append(f"line {line}, altered: paid as {paid[0]}; now {text}")
             else:
                 unpaid.append((line, text))
-        gone = self._base.execute(
+        gone = self._database.execute(
             "SELECT rowid, line, text FROM payment WHERE taken = 0 ORDER BY line LIMIT ?", (2 * SHOWN_MAX,)
         )
         shown = [
@@ -285,7 +288,7 @@ class EarlierPayments:
         return difference
 
     def close(self) -> None:
-        self._base.close()
+        self._database.close()
 
 
 def describe_payment(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:

@@ -152,7 +152,7 @@ class WorkerPool:
         self._events: asyncio.Queue[tuple[WorkerHandle, bytes] | None] = asyncio.Queue()
         self._workers: list[WorkerHandle] = []
         # A heap of the batches that must be handed out again, lowest number first.
-        self._again: list[tuple[int, LineBatch]] = []
+        self._retry_queue: list[tuple[int, LineBatch]] = []
         # The next batch from the source, which is read ahead while the workers are busy.
         self._ready: LineBatch | None = None
         # The numbers of the batches that were read but not yet answered, and the highest number read so far.
@@ -166,7 +166,7 @@ class WorkerPool:
         # `_trouble` says why the last attempt failed, or is "" after a success. No batch is handed out before
         # `_pause_until`.
         self._trouble = ""
-        self._trouble_told_at = -math.inf
+        self._notified_at = -math.inf
         self._pause_until = 0.0
         # If the cluster refused a whole request, this says which lines it held and why.
         self._refusal = ""
@@ -205,7 +205,7 @@ class WorkerPool:
                     return ending
                 await self._take_event()
         finally:
-            await self._dismiss()
+            await self._shut_down()
 
     def _ending(self) -> PoolEnding | None:
         now = self._loop.time()
@@ -223,7 +223,7 @@ class WorkerPool:
 
     def _note_ending(self) -> None:
         given = [batch for worker in self._workers for batch, _ in worker.held.values()]
-        self.may_have_happened = bool(given) or any(batch.may_have_happened for _, batch in self._again)
+        self.may_have_happened = bool(given) or any(batch.may_have_happened for _, batch in self._retry_queue)
         self.trouble_at_end = self._refusal or self._trouble
 
     async def _take_event(self) -> None:
@@ -233,7 +233,7 @@ class WorkerPool:
                 event = await self._events.get()
         except TimeoutError:
             self._kill_stuck()
-            self._tell_trouble()
+            self._notify_trouble()
             return
         if event is None:
             return
@@ -264,19 +264,19 @@ class WorkerPool:
         batch.may_have_happened |= failure.code == "unknown"
         if failure.code == "restored":
             raise data_loss_error(failure.message)
-        heapq.heappush(self._again, (batch.number, batch))
+        heapq.heappush(self._retry_queue, (batch.number, batch))
         if failure.code == "invalid":
             self._refusal = f"lines {batch.lines[0]}-{batch.lines[-1]}: {failure.message}"
             self.stop()
             return
         self._trouble = failure.message
         self._pause_until = self._loop.time() + RETRY_PAUSE_S
-        self._tell_trouble()
+        self._notify_trouble()
 
-    def _tell_trouble(self) -> None:
+    def _notify_trouble(self) -> None:
         now = self._loop.time()
-        if self._trouble and now - self._trouble_told_at >= NOTICE_INTERVAL_S:
-            self._trouble_told_at = now
+        if self._trouble and now - self._notified_at >= NOTICE_INTERVAL_S:
+            self._notified_at = now
             self._on_notice(
                 f"the cluster has accepted nothing for {now - self._answered_at:.0f} s ({self._trouble}); "
                 f"retrying for up to {self._options.patience_s:g} s"
@@ -299,7 +299,7 @@ class WorkerPool:
         code = worker.process.wait()
         for batch, _ in worker.held.values():
             batch.may_have_happened = True
-            heapq.heappush(self._again, (batch.number, batch))
+            heapq.heappush(self._retry_queue, (batch.number, batch))
         self._deaths_in_row += 1
         how = f"signal {-code}" if code < 0 else f"exit code {code}"
         if self._deaths_in_row > DEATHS_IN_ROW_MAX:
@@ -338,8 +338,8 @@ class WorkerPool:
             self._ready = self._read_batch()
 
     def _next_batch(self) -> LineBatch | None:
-        if self._again:
-            return heapq.heappop(self._again)[1]
+        if self._retry_queue:
+            return heapq.heappop(self._retry_queue)[1]
         batch, self._ready = self._ready or self._read_batch(), None
         return batch
 
@@ -367,7 +367,7 @@ class WorkerPool:
             if is_stuck or (not worker.is_ready and now - worker.started_at > START_TIMEOUT_S):
                 worker.process.kill()
 
-    async def _dismiss(self) -> None:
+    async def _shut_down(self) -> None:
         """Close all streams, which makes the workers exit, and wait for their processes."""
         for worker in self._workers:
             if worker.transport is None:

@@ -20,7 +20,7 @@ from raftpay.payments.formats.csv_reader import TableRow
 from raftpay.payments.options import PayOptions
 
 # At most this many totals rows and comment rows are skipped. Any further ones are reported as malformed lines.
-_ASIDE_MAX: Final = 10_000
+_SKIPPED_ROWS_MAX: Final = 10_000
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9]{1,2}").fullmatch
 _TOTAL: Final = re.compile(
     r"(?:(?:grand |sub-?)?totals?|totale|totaal|sum|suma|somme|(?:gesamt|zwischen|end)?summe|gesamt(?:betrag)?"
@@ -84,10 +84,10 @@ class TableSurvey:
             is_common = is_paired and len(fields) >= width and fields[one].strip() and fields[other].strip()
             if is_common and _CENTS(fields[amount or 0]) and type(fields[amount or 0]) is str:
                 cents += 1
-            elif record.problem or self._is_aside(record, is_payment=bool(is_common)):
+            elif record.problem or self._is_skipped(record, is_payment=bool(is_common)):
                 continue
             elif amount is not None and amount < len(fields):
-                self._see(fields[amount])
+                self._count_amount(fields[amount])
             if self._trailing:
                 self._trailing.clear()
             if len(fields) >= width:
@@ -102,7 +102,7 @@ class TableSurvey:
         self.marks += Counter({".": cents})
         self.has_fractions |= cents > 0
 
-    def _see(self, cell: str) -> None:
+    def _count_amount(self, cell: str) -> None:
         found = notation.split_amount(cell)
         if found is None:
             return
@@ -113,9 +113,9 @@ class TableSurvey:
             self.marks[mark] += 1
             self.has_thousandths |= len(reading.partition(".")[2]) == 3
 
-    def _is_aside(self, record: TableRow, *, is_payment: bool) -> bool:
+    def _is_skipped(self, record: TableRow, *, is_payment: bool) -> bool:
         columns, cells = self._columns, [cell.strip() for cell in record.fields]
-        if len(self.skipped_rows) + len(self._trailing) >= _ASIDE_MAX:
+        if len(self.skipped_rows) + len(self._trailing) >= _SKIPPED_ROWS_MAX:
             return False
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
             self.skipped_rows[record.line] = None
@@ -179,7 +179,7 @@ class AmountReader:
     def __init__(self, columns: ColumnMapping, survey: TableSurvey, options: PayOptions, separator: str) -> None:
         self._columns, self._survey, self._separator = columns, survey, separator
         self._exponents = options.exponents
-        self._is_told = bool(options.layout.decimal)
+        self._is_mark_given = bool(options.layout.decimal)
         marks = survey.marks
         # The table's decimal mark, or "" if nothing shows which it is.
         self.mark = options.layout.decimal or ("" if not marks else "," if marks[","] > marks["."] else ".")
@@ -231,7 +231,7 @@ class AmountReader:
                     f"{cell!r} does not fit the decimal {notation.MARKS[self.mark]} of this file: write all alike"
                 )
             return next(iter(found.readings))
-        if self._is_told:
+        if self._is_mark_given:
             return self.mark
         has_thousandths, marks = self.places(currency) >= 3, self._survey.marks
         if len(marks) == 1:
@@ -262,7 +262,7 @@ class AmountReader:
             return
         # The next cell is probably a number of its own if all rows have all fields and that column has other numbers
         # too.
-        is_number = self._is_told or (
+        is_number = self._is_mark_given or (
             is_even and (column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside)
         )
         if rest[1] or not is_number:
@@ -331,9 +331,9 @@ def find_subtotals(
     return found
 
 
-def _agree(said: Decimal, exact: Decimal, places: int) -> bool:
+def _agree(stated: Decimal, exact: Decimal, places: int) -> bool:
     """Return whether a stated total equals the exact sum, allowing for float noise of less than half a minor unit."""
-    return abs(said - exact) <= max(exact / 10**15, min(exact / 10**9, Decimal("0.4").scaleb(-places)))
+    return abs(stated - exact) <= max(exact / 10**15, min(exact / 10**9, Decimal("0.4").scaleb(-places)))
 
 
 def _value(amounts: AmountReader, cell: str, currency: str) -> Decimal | None:
@@ -348,8 +348,8 @@ def _check_total(where: str, cell: str, amounts: AmountReader, sums: list[Decima
     found = notation.split_amount(cell)
     assert found is not None
     mark = "." if isinstance(cell, NumberCell) else amounts.mark
-    said = [found.readings[mark]] if mark in found.readings else found.readings.values()
-    if not any(_agree(Decimal(one), each, places) for one in said for each in sums):
+    stated = [found.readings[mark]] if mark in found.readings else found.readings.values()
+    if not any(_agree(Decimal(one), each, places) for one in stated for each in sums):
         raise ConfigError(
             f"{where}: the total is {cell.strip()}, but the lines above it add up to "
             f"{sums[0]}. Nothing was sent. A line may be missing or altered: correct it, or the total"

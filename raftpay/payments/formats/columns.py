@@ -296,7 +296,7 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
         if is_metadata_column(exact[place]):
             take(exact[place].partition(".")[0] + "." + name.strip().partition(".")[2], [place])
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
-    units = _take_off_units(columns.names, keys, aliases)
+    units = _strip_units(columns.names, keys, aliases)
     for name in dict.fromkeys([*_known(form), *aliases]):
         # Aliases are not applied if the header uses our own names. Earlier releases treated its other columns as
         # unknown, and --ignore-columns must still ignore them.
@@ -316,7 +316,7 @@ def _name_and_unit(name: str) -> tuple[str, str]:
     return (found[1], unit) if found and unit and notation.currencies_of(unit) else (name, "")
 
 
-def _take_off_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
+def _strip_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
     """Change `keys` so that "Amount (EUR)" matches like "Amount". Return the removed currencies by column index."""
     units = {}
     for place, name in enumerate(names):
@@ -341,13 +341,13 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
         if name not in columns.places:
             raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
     unused = [name for name in columns.unused if column_key(name) not in map(column_key, layout.ignore)]
-    told = [name for name in unused if column_key(_name_and_unit(name)[0]) in STATEMENT_COLUMNS]
-    is_vouched = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
-    if told and not is_vouched:
+    statement_columns = [name for name in unused if column_key(_name_and_unit(name)[0]) in STATEMENT_COLUMNS]
+    is_confirmed = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
+    if statement_columns and not is_confirmed:
         raise ConfigError(
-            f"{where}: the column {told[0][:40]!r} belongs to a statement of payments that were already made, and "
-            "paying it would make them again. If every line is still to be paid, say which column has the amount: "
-            "--map amount=COLUMN"
+            f"{where}: the column {statement_columns[0][:40]!r} belongs to a statement of payments that were "
+            "already made, and paying it would make them again. If every line is still to be paid, say which column "
+            "has the amount: --map amount=COLUMN"
         )
     if set(columns.missing) - {"currency"} or _has_number(columns):
         raise missing_columns_error(columns, options)
@@ -445,8 +445,10 @@ def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: 
     if parties and _NAMES_ACCOUNT(name):
         given = columns.values[parties[0]]
         return "" if column_key(cell) in ("", column_key(given)) else f", but --set says {given!r}"
-    is_telling = parties or STATUS_COLUMN.search(name)
-    return f" where the first line has {first[:40]!r}" if is_telling and column_key(cell) != column_key(first) else ""
+    is_significant = parties or STATUS_COLUMN.search(name)
+    return (
+        f" where the first line has {first[:40]!r}" if is_significant and column_key(cell) != column_key(first) else ""
+    )
 
 
 def _is_future_date(cell: str, today: datetime.date) -> bool:

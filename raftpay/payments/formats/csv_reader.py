@@ -31,20 +31,20 @@ _BOMS: Final = (
     (codecs.BOM_UTF16_BE, "UTF-16"),
 )
 # The raw bytes can be split into cells at these separators, because no supported encoding has them inside a character.
-_BORDERS: Final = re.compile(rb'[\r\n\t,;"]+')
+_CELL_SEPARATORS: Final = re.compile(rb'[\r\n\t,;"]+')
 _WESTERN: Final = ("äöüßé", "àâæçéèêëîïôœùûüÿ", "áéíóúñüªº", "áàâãçéêíóôõúªº", "àèéìòù", "åäöé", "æøåé", "áðéíóúýþæö")
 _CENTRAL: Final = ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ăâîşţ", "čćđšž")
 _SYMBOLS: Final = "€£¥¢§°©®™±×·•…«»„“”‚‘’´–—¡¿½¼¾²³µ\u00a0"  # noqa: RUF001 - these very characters are meant
 _WORD: Final = re.compile(r"[^\W\d_²³½¼¾µ]+")
 _SYMBOL_IN_WORD: Final = re.compile(r"[^\W\d_][^\w\0-\x7f\u00a0\u2019\u00b4\u2013\u2014][^\W\d_]|[^\W\d_][²³][^\W\d_]")
-_FOREIGN: Final = re.compile(r"[^\0-\x7f]+")
+_NON_ASCII: Final = re.compile(r"[^\0-\x7f]+")
 _INSIDE_WORD: Final = re.compile(r"[a-zA-Z][^\0-\x7f](?![^\0-\x7f])|(?<![^\0-\x7f])[^\0-\x7f][a-zA-Z]")
 
 
 def _is_latin(text: str, alphabets: tuple[str, ...]) -> bool:
     """Return whether the text looks like real words, each in one of the `alphabets` and with ordinary case."""
     for word in _WORD.findall(text):
-        own = set("".join(_FOREIGN.findall(word.lower())))
+        own = set("".join(_NON_ASCII.findall(word.lower())))
         if own and not any(own <= set(alphabet) for alphabet in alphabets):
             return False
         if own and len(word) > 1 and not re.search("[a-zA-Z]", word) and not word.islower():
@@ -52,7 +52,7 @@ def _is_latin(text: str, alphabets: tuple[str, ...]) -> bool:
         # An accented capital inside a word shows a wrong encoding: März from a Mac reads as MŠrz in Windows-1252.
         if any(each.isupper() and not each.isascii() for each in word[1:]) and not word.replace("ß", "").isupper():
             return False
-    others = set("".join(_FOREIGN.findall(_WORD.sub("", text))))
+    others = set("".join(_NON_ASCII.findall(_WORD.sub("", text))))
     return others <= set(_SYMBOLS) and not _SYMBOL_IN_WORD.search(text)
 
 
@@ -71,7 +71,7 @@ def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
     """
 
     def test(text: str) -> bool:
-        characters = "".join(_FOREIGN.findall(text))
+        characters = "".join(_NON_ASCII.findall(text))
         common = sum(re.fullmatch(pattern, each.encode(encoding, "replace")) is not None for each in characters)
         return common >= 0.75 * len(characters) and 4 * len(_INSIDE_WORD.findall(text)) < len(characters)
 
@@ -161,7 +161,9 @@ def _sample(file: BinaryIO) -> list[bytes]:
     cells: dict[bytes, None] = {}
     for piece in _pieces(file):
         if not piece.isascii():
-            cells.update((cell, None) for cell in _BORDERS.split(piece) if not cell.isascii() and len(cell) < 1000)
+            cells.update(
+                (cell, None) for cell in _CELL_SEPARATORS.split(piece) if not cell.isascii() and len(cell) < 1000
+            )
         if len(cells) >= _SAMPLE_MAX:
             break
     return list(cells)[:_SAMPLE_MAX]
@@ -173,7 +175,7 @@ RECORD_MAX: Final = 64 * 1024
 LINE_MAX: Final = 256 * 1024
 _PIECE_BYTES: Final = 64 * 1024
 
-_UNFIT: Final = re.compile("[\0\udc80-\udcff]")
+_BAD_CHARACTER: Final = re.compile("[\0\udc80-\udcff]")
 _FILLED: Final = re.compile(r"[^\s,;|]")
 _INSIDE: Final = r'[^"]*(?:""[^"]*)*'
 
@@ -214,11 +216,11 @@ class CsvReader:
                     # Calling `tuple.__new__` is twice as fast as the NamedTuple's constructor.
                     yield tuple.__new__(TableRow, (number, fields, "", ""))
                 continue
-            record = self._careful(quotes, number, text, end, lines)
+            record = self._parse_record(quotes, number, text, end, lines)
             if record.problem or "".join(record.fields).strip():
                 yield record
 
-    def _careful(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
+    def _parse_record(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
         """Parse a record that has quotes or bad bytes, reading lines until its quotes close."""
         last, size, is_open = first, len(text), '"' in text and not quotes.closed.fullmatch(text)
         while is_open and (following := next(lines, None)):
@@ -235,9 +237,9 @@ class CsvReader:
         if size > RECORD_MAX:
             return TableRow(first, [], f"{span} one record of {size} characters, at most {RECORD_MAX} are accepted")
         tail = "" if end else text[-1:]
-        if unfit := _UNFIT.search(text):
-            found = f"byte 0x{ord(unfit[0]) & 0xFF:02x} at position {unfit.start() + 1} is not {self.encoding}"
-            return TableRow(first, [], f"{'it contains a NUL byte' if unfit[0] == chr(0) else found}: save it as UTF-8")
+        if bad := _BAD_CHARACTER.search(text):
+            found = f"byte 0x{ord(bad[0]) & 0xFF:02x} at position {bad.start() + 1} is not {self.encoding}"
+            return TableRow(first, [], f"{'it contains a NUL byte' if bad[0] == chr(0) else found}: save it as UTF-8")
         try:
             if not self.is_plain and quotes.padded.search(text):
                 self.has_padded_quotes = True
@@ -261,7 +263,7 @@ class CsvReader:
             if whole and not _FILLED.search(text):
                 number += len(whole)
                 continue
-            is_clean = not _UNFIT.search(text) if not text.isascii() else "\0" not in text
+            is_clean = not _BAD_CHARACTER.search(text) if not text.isascii() else "\0" not in text
             if is_clean and end == "\n" and '"' not in text and "\r" not in text:
                 yield from zip(count(number + 1), whole, repeat(end), repeat(True))
                 number += len(whole)

@@ -133,14 +133,14 @@ class TableSource(LineSource):
             self._line = line
             try:
                 if problem or len(cells) != width or nameless:
-                    cells = self._fitted(cells, problem, nameless)
+                    cells = self._fit_to_header(cells, problem, nameless)
                 fields = {name: cells[place] for name, place in places}
                 if not self._text:
                     fields = {name: text_of(name, cell, is_amount=name == amount) for name, cell in fields.items()}
                 if line in subtotals:
                     raise malformed(_SUBTOTAL)
                 if _SUSPECT("".join(cells)):
-                    self._undress(fields, cells)
+                    self._unescape(fields, cells)
                 # Skip the conversion for the most frequent row: one in the documented format, in a currency with cents.
                 if not (is_plain and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
                     self._normalise(fields, cells)
@@ -156,7 +156,7 @@ class TableSource(LineSource):
         is_float = "." in fields.get("code", "") or "." in fields.get("timeout_s", "")
         return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not (is_spaced or is_float)
 
-    def _fitted(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
+    def _fit_to_header(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
         """Pad or trim a row to the header's width. Raises LineError unless only empty trailing cells are affected."""
         if problem:
             raise malformed(problem)
@@ -180,7 +180,7 @@ class TableSource(LineSource):
         is_limit = "overdraft_limit" in self._columns.places and notation.split_amount(cell) is not None
         return is_limit or cell.strip().lower() in ("true", "yes", "1", "closed") or "_must_not_" in cell
 
-    def _undress(self, fields: dict[str, str], cells: list[str]) -> None:
+    def _unescape(self, fields: dict[str, str], cells: list[str]) -> None:
         """Remove the escapes that mark a cell as text. Raises LineError for a cell that a spreadsheet has damaged."""
         for cell in cells:
             if self._text and re.search("[\r\n]", cell) and self._has_payment(cell, self._text.separator):
@@ -260,10 +260,12 @@ class TableSource(LineSource):
         """Raise ConfigError if a row above the header looks like data, as after sorting a file with its header."""
         places = self._columns.places
         needed = [place for name, place in places.items() if name in (*self._columns.form.required, MINOR)]
-        telling = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
+        probe_place = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
         for line, cells, problem, _ in self._columns.titles:
             is_filled = all(place < len(cells) and cells[place].strip() for place in needed)
-            is_data = is_filled and (notation.split_amount(cells[telling]) or notation.currencies_of(cells[telling]))
+            is_data = is_filled and (
+                notation.split_amount(cells[probe_place]) or notation.currencies_of(cells[probe_place])
+            )
             if problem or (is_data and not any(cell.strip().endswith(":") for cell in cells)):
                 raise ConfigError(
                     f"{self.options.path}, line {line} is above the header (line {self._columns.line}), and "
