@@ -140,10 +140,10 @@ def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumn
             connection.unregister("rows_to_load")
 
 
-def _interruptible(connection: "DuckDBPyConnection", act: Callable[[], Result]) -> Result:
+def _interruptible(connection: "DuckDBPyConnection", work: Callable[[], Result]) -> Result:
     """Call a function in another thread, so that Ctrl-C can interrupt it: DuckDB ignores signals while it works."""
-    with ThreadPoolExecutor(1) as beside:
-        done = beside.submit(act)
+    with ThreadPoolExecutor(1) as executor:
+        done = executor.submit(work)
         try:
             return done.result()
         except BaseException:

@@ -354,10 +354,10 @@ class Archive:
         parts = encode_lookup(*self._segment(header.manifest.number), header.files)
         self._forget(header.manifest.number)
         # The scrubber may be rebuilding the same file in another thread, so this write needs its own temporary name.
-        aside = temporary_name(f"{name}.read")
+        temporary = temporary_name(f"{name}.read")
         try:
-            run_steps(publish(self.disk, aside, parts))
-            put_in_place(self.disk, aside, name)
+            run_steps(publish(self.disk, temporary, parts))
+            put_in_place(self.disk, temporary, name)
         except DiskFullError:
             # A committed log entry may need this file and cannot be refused, so keep the file in memory. The scrubber
             # writes it once there is space.

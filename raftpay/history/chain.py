@@ -136,7 +136,7 @@ def segments_in(names: Iterable[str]) -> dict[int, dict[str, list[str]]]:
 
 def file_metadata(manifest: Manifest) -> dict[str, str]:
     """Return the manifest as the key-value metadata that is stored in each of the segment's Parquet files."""
-    said = {
+    metadata = {
         "raftpay_format": str(manifest.version),
         "segment": str(manifest.number),
         "time": str(manifest.time),
@@ -144,13 +144,13 @@ def file_metadata(manifest: Manifest) -> dict[str, str]:
         "digest": manifest.digest.hex(),
     }
     for name, span in zip(_TABLE_NAMES, manifest.spans, strict=True):
-        said |= {f"{name}_first": str(span.first), f"{name}_count": str(span.count)}
-    return said
+        metadata |= {f"{name}_first": str(span.first), f"{name}_count": str(span.count)}
+    return metadata
 
 
-def manifest_from_metadata(name: str, said: Mapping[str, str]) -> Manifest:
+def manifest_from_metadata(name: str, metadata: Mapping[str, str]) -> Manifest:
     """Parse the manifest from a Parquet file's key-value metadata. Raises CorruptionError or FormatVersionError."""
-    version = said.get("raftpay_format")
+    version = metadata.get("raftpay_format")
     if version is None:
         raise CorruptionError(f"{name}: is not a file of a raftpay segment, its metadata does not name one")
     if version not in map(str, VERSIONS):
@@ -159,12 +159,12 @@ def manifest_from_metadata(name: str, said: Mapping[str, str]) -> Manifest:
             "Run the release that wrote it, or a newer one"
         )
     try:
-        spans = [RowSpan(int(said[f"{table}_first"]), int(said[f"{table}_count"])) for table in _TABLE_NAMES]
+        spans = [RowSpan(int(metadata[f"{table}_first"]), int(metadata[f"{table}_count"])) for table in _TABLE_NAMES]
         return Manifest(
-            int(said["segment"]),
-            int(said["time"]),
-            bytes.fromhex(said["previous"]),
-            bytes.fromhex(said["digest"]),
+            int(metadata["segment"]),
+            int(metadata["time"]),
+            bytes.fromhex(metadata["previous"]),
+            bytes.fromhex(metadata["digest"]),
             (spans[0], spans[1], spans[2]),
             int(version),
         )

@@ -45,8 +45,8 @@ class ChainReader:
         """Yield the manifests that continue a chain of `number` segments whose last digest is `previous`."""
         names = self._disk.list(FOLDER)
         # The names are sorted and begin with the segment's number, so bisection skips the earlier segments.
-        lying = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
-        while (manifest := self._next(lying.get(number, _NO_FILES), number, previous)) is not None:
+        on_disk = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
+        while (manifest := self._next(on_disk.get(number, _NO_FILES), number, previous)) is not None:
             yield manifest
             number, previous = number + 1, manifest.digest
 

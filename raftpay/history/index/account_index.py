@@ -66,7 +66,7 @@ class AccountSegmentIndex(RunSet):
                         numbers = range(number + step, numbers.stop, step)
         except PageDamagedError:
             self.damaged.add(run.name)
-            self._met.add(run.name)
+            self._found_in_use.add(run.name)
             yield from numbers
 
     def _accepts(self, head: RunHeader) -> bool:
@@ -94,7 +94,7 @@ class AccountSegmentIndex(RunSet):
 
     def _add(self, span: range) -> Steps:
         head, entries = yield from self._content(span)
-        self._check_room(head)
+        self._check_space(head)
         yield from publish_run(self._disk, self._name(span), head, entries)
         self._waiting[head.first] = head
         self._append()

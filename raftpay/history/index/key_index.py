@@ -170,14 +170,16 @@ class KeyIndex(RunSet):
                     found += ask(run) if run.head.first < segments else ()
                 except PageDamagedError:
                     unread.append(run)
-            met = [run for run in self.runs if run.name not in self.damaged and (run.has_bad_filter or run in unread)]
-            for run in met:
+            newly_damaged = [
+                run for run in self.runs if run.name not in self.damaged and (run.has_bad_filter or run in unread)
+            ]
+            for run in newly_damaged:
                 self.damaged.add(run.name)
-                self._met.add(run.name)
-            return found, unread, met
+                self._found_in_use.add(run.name)
+            return found, unread, newly_damaged
 
-        found, unread, met = yield from self._read_cache.do(ask_all)
-        if met or unread:
+        found, unread, newly_damaged = yield from self._read_cache.do(ask_all)
+        if newly_damaged or unread:
             self.on_damaged(sum(len(run.segments) for run in unread))
         for run in unread:
             for number in run.segments:

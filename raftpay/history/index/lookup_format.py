@@ -140,8 +140,10 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
     )
     # Older formats are written as older releases wrote them: a manifest of the first version has no `version` field,
     # and a header before CALLERS_VERSION has no `marks`.
-    said = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
-    body = msgspec.msgpack.encode((said, *astuple(header)[1 : None if segment.version >= CALLERS_VERSION else -1]))
+    stored_manifest = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
+    body = msgspec.msgpack.encode(
+        (stored_manifest, *astuple(header)[1 : None if segment.version >= CALLERS_VERSION else -1])
+    )
     head = _HEAD.pack(_MAGIC, manifest.version, len(body)) + body
     return PagedContent(head, *parts.values())
 

@@ -65,7 +65,7 @@ class RunSet(ABC):
         self._tasks: list[tuple[range, Steps]] = []
         self._deferred: set[range] = set()
         # The names of damaged runs that a read or merge found, as opposed to those that the scrubber has reported.
-        self._met: set[str] = set()
+        self._found_in_use: set[str] = set()
 
     @property
     def segments(self) -> int:
@@ -203,19 +203,19 @@ class RunSet(ABC):
         """Merge runs into one. The old files are removed last, so that a crash leaves every segment covered."""
         heads = {run.name: run.head for run in group}
         head = merged_header(list(heads.values()))
-        self._check_room(head)
+        self._check_space(head)
         try:
             yield from publish_run(self._disk, self._name(_span(group)), head, merged_entries(self._disk, heads))
         except PageDamagedError as error:
             if error.name not in heads:
                 raise
-            self._met.add(error.name)
+            self._found_in_use.add(error.name)
             self.distrust(error.name)
             return
         self._replace(group, head)
         self._remove(heads)
 
-    def _check_room(self, head: RunHeader) -> None:
+    def _check_space(self, head: RunHeader) -> None:
         """Raise DiskFullError unless twice the run's size is free, so that the journal gets the last space."""
         size_bytes = RunLayout(head).pages * PAGE_BYTES
         if self._disk.free_bytes() < 2 * size_bytes:
@@ -229,14 +229,14 @@ class RunSet(ABC):
             run.close()
 
     def _rebuild(self, run: IndexRun) -> Steps:
-        self._check_room(run.head)
+        self._check_space(run.head)
         heads: dict[str, RunHeader] = {}
         yield from self._build(run.segments, run.name, heads)
         self._replace((run,), heads[run.name])
         with self._read_cache.lock:
             self.damaged.discard(run.name)
-        if run.name in self._met:
-            self._met.discard(run.name)
+        if run.name in self._found_in_use:
+            self._found_in_use.discard(run.name)
             self.on_repaired(run.name)
 
     def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
