@@ -362,8 +362,7 @@ class _Repeats:
 
     def __init__(self) -> None:
         self._seen = SeenIds()
-        # While all payments have the same identifier, these hold it and their count. It becomes "" once a second one
-        # appears.
+        # The identifier that all payments so far share: None before the first payment, and "" once two differ.
         self._constant: str | None = None
         self._constant_count = 0
 
