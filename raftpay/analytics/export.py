@@ -45,6 +45,7 @@ from raftpay.history.columns import ACCOUNTS, SegmentColumns, segment_of
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import TIME_MAX
 from raftpay.protocol import NodeStatus
+from raftpay.protocol.ledger_state import LedgerState
 from raftpay.raft.configurations import bootstrap_id
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.replica import Replica, ReplicaOptions
@@ -146,7 +147,7 @@ def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
     epoch = replica.machine.epoch
     # A closed ledger is stale if it has a successor, or if it has no lineage of its own, which makes it a standby.
     if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):
-        return not_live_warning("closed" if epoch.successor else "standby")
+        return not_live_warning(LedgerState.CLOSED if epoch.successor else LedgerState.STANDBY)
     if leader is not None and (why := staleness_warning(leader)):
         return why
     if leader is not None and leader.founding_id != _bootstrap_id_of(replica):

@@ -13,9 +13,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
-from raftpay.client.live_ledger import MAYBE_STALE, KnownLedger
+from raftpay.client.live_ledger import KnownLedger
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
+from raftpay.protocol.ledger_state import MAYBE_STALE
 from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls

@@ -2,10 +2,10 @@
 standby.
 
 The gateway, the relay, the doctor and the commands all use these rules. They rely only on the nodes' handshake replies
-("greetings", see server/authority.py), which connection.py collects.
+("greetings", see server/lifecycle.py), which connection.py collects.
 1. A cluster is permanently replaced once a ledger that descends from it has been opened. It may never learn that
    itself.
-2. Among the other clusters, the one with the best standing answers. A test copy never replaces or outranks a cluster.
+2. Among the other clusters, the one with the best state answers. A test copy never replaces or outranks a cluster.
 3. A member list counts only if it contains the address from which it came. Behind a tunnel, the same addresses may lead
    to another ledger.
 4. A client's ledger is the first open one that it meets. Nodes refuse its writes if payments may have been lost since.
@@ -14,38 +14,20 @@ The gateway, the relay, the doctor and the commands all use these rules. They re
 """
 
 from collections.abc import Iterable
-from typing import Final, get_args
+from typing import Final
 
 from msgspec.structs import asdict
 
-from raftpay.protocol import EpochInfo, NodeStatus, Standing, Welcome
-
-_STANDINGS: Final = get_args(Standing)
-# A node in one of these states may answer queries and handshakes although the live ledger is in another cluster.
-MAYBE_STALE: Final = ("unconfirmed", "unopened", "fenced")
-
-
-def standing_of(node: NodeStatus | Welcome) -> str:
-    """Return the state of a node's ledger, such as "live" or "standby". For an older release, infer it from the
-    epoch."""
-    epoch: EpochInfo = node.epoch if isinstance(node, NodeStatus) else node
-    if node.standing in _STANDINGS:
-        return node.standing
-    if epoch.is_ended:
-        return "closed"
-    if isinstance(node, Welcome):
-        return "live" if epoch.is_open else "standby"
-    if node.following is not None:
-        return "standby"
-    return "leaderless" if node.leader is None else "live" if epoch.is_open else "unopened"
+from raftpay.protocol import EpochInfo, NodeStatus, Welcome
+from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState, state_of
 
 
 def greeting_of(status: NodeStatus) -> Welcome:
     """Build the handshake reply that a node with this status would send, without the member list."""
-    standing, epoch = standing_of(status), status.epoch
+    state, epoch = state_of(status), status.epoch
     return Welcome(
-        **asdict(epoch) | {"is_open": epoch.is_open and standing != "leaderless"},
-        standing=standing,
+        **asdict(epoch) | {"is_open": epoch.is_open and state is not LedgerState.LEADERLESS},
+        standing=state.value,
         founding_id=status.founding_id,
         ancestors=status.ancestors or (epoch.origin_id,),
     )
@@ -53,14 +35,14 @@ def greeting_of(status: NodeStatus) -> Welcome:
 
 def staleness_warning(leader: NodeStatus) -> str:
     """Return a warning if this leader's cluster may lack the latest payments because it is not live, or else ""."""
-    standing = standing_of(leader)
+    state = state_of(leader)
     # If the leader refuses no writes, it is merely newly elected and about to check the backup target.
-    is_behind = standing in ("standby", "closed") or (standing in MAYBE_STALE and leader.refusal != "")
-    return not_live_warning(standing) if is_behind else ""
+    is_behind = state in (LedgerState.STANDBY, LedgerState.CLOSED) or (state in MAYBE_STALE and leader.refusal != "")
+    return not_live_warning(state) if is_behind else ""
 
 
-def not_live_warning(standing: str) -> str:
-    return f"This is not the live ledger ({standing}): later transfers may be in another cluster, or in its backup."
+def not_live_warning(state: LedgerState) -> str:
+    return f"This is not the live ledger ({state}): later transfers may be in another cluster, or in its backup."
 
 
 class KnownClusters:
@@ -91,30 +73,33 @@ class KnownClusters:
         return node.founding_id in self._replaced
 
     def is_live(self, node: Welcome) -> bool:
-        return standing_of(node) == "live" and not node.is_copy and not self.is_replaced(node)
+        return state_of(node) is LedgerState.LIVE and not node.is_copy and not self.is_replaced(node)
 
     def is_past(self, node: Welcome) -> bool:
         """Return whether the node's cluster is obsolete: it is closed, replaced, or the standby of a replaced
         cluster."""
-        standing = standing_of(node)
-        is_orphan = standing == "standby" and node.origin_id in self._replaced
-        return standing == "closed" or is_orphan or (standing != "live" and self.is_replaced(node))
+        state = state_of(node)
+        is_orphan = state is LedgerState.STANDBY and node.origin_id in self._replaced
+        return state is LedgerState.CLOSED or is_orphan or (state is not LedgerState.LIVE and self.is_replaced(node))
 
     def rank(self, node: Welcome) -> tuple[int, ...]:
         """Return a sort key that puts the node most likely to have the live ledger first, and nodes without
         data last."""
-        is_empty = not node.founding_id and standing_of(node) == "leaderless"
-        return is_empty, node.is_copy, self.is_replaced(node), _STANDINGS.index(standing_of(node)), -node.number
+        is_empty = not node.founding_id and state_of(node) is LedgerState.LEADERLESS
+        return is_empty, node.is_copy, self.is_replaced(node), state_of(node).rank, -node.number
 
     def skip_reason(self, node: Welcome, others: Iterable[Welcome] = ()) -> str:
         """Return why a request should not go to this node, or "". `others` are the nodes that currently answer."""
         if self.is_replaced(node):
             return "another cluster has taken over its ledger"
-        better = _STANDINGS[: _STANDINGS.index(standing_of(node))]
         for other in others:
             is_rival = not other.is_copy and not self.is_replaced(other)
-            if is_rival and standing_of(other) in better and not 0 != node.founding_id == other.founding_id:
-                return f"its ledger is {standing_of(node)}, and that of another cluster {standing_of(other)}"
+            if (
+                is_rival
+                and state_of(other).rank < state_of(node).rank
+                and not 0 != node.founding_id == other.founding_id
+            ):
+                return f"its ledger is {state_of(node)}, and that of another cluster {state_of(other)}"
         return ""
 
 

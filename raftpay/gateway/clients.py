@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from raftpay.client.live_ledger import KnownClusters, standing_of
+from raftpay.client.live_ledger import KnownClusters
 from raftpay.client.record_client import RecordClient
 from raftpay.gateway.authentication import Logins
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
+from raftpay.protocol.ledger_state import LedgerState, state_of
 
 # Limit the clients per token, so that a caller who makes up lineages cannot evict the clients of other tokens.
 _OF_ONE_TOKEN_MAX: Final = 4
@@ -87,7 +88,7 @@ class ClientPool:
             return client
         # The nodes would refuse a wrong lineage too, but checking here saves a connection for each made-up number.
         status = await reader.status()
-        if standing_of(status) == "live" and status.epoch.lineage != lineage:
+        if state_of(status) is LedgerState.LIVE and status.epoch.lineage != lineage:
             raise restored_problem(lineage)
         return self.try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
 

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftpay.client.live_ledger import standing_of
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.gateway import authentication, request_parser
@@ -29,6 +28,7 @@ from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
 from raftpay.gateway.routes import HEADERS, LINEAGE, ApiCall, HeadAnswered, Route, RouteTable, path_of
 from raftpay.gateway.site import StaticSite
+from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.wire.fair_share import FairShare
 
 _log: Final = logging.getLogger("raftpay.gateway")
@@ -202,7 +202,7 @@ class Gateway:
             client = self._clients.reader(token)
             self._clients.hold(client)
             try:
-                is_live = standing_of(await client.status(deadline_s=_SCRAPE_S_MAX)) == "live"
+                is_live = state_of(await client.status(deadline_s=_SCRAPE_S_MAX)) is LedgerState.LIVE
             except NotCommitted:
                 is_live = False
             finally:

@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Final
 
 from raftpay.client import AsyncClient
-from raftpay.client.live_ledger import standing_of
 from raftpay.errors import ClientError, Rejected
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Diagnosis, Finding
 from raftpay.health.observations import ObservedNode
 from raftpay.protocol import MemberList
+from raftpay.protocol.ledger_state import LedgerState, state_of
 
 ANSWER_TIMEOUT_S: Final = 2.0
 
@@ -52,7 +52,9 @@ class Doctor:
         """Return the members of another cluster if that has taken over the ledger, and otherwise None."""
         with suppress(ClientError):
             status = await self._client.status(deadline_s=self._timeout_s)
-            if standing_of(status) == "live" and all(node.address != status.leader_address for node in self.nodes):
+            if state_of(status) is LedgerState.LIVE and all(
+                node.address != status.leader_address for node in self.nodes
+            ):
                 listed = await self._client.members(deadline_s=self._timeout_s)
                 if {node.address for node in self.nodes}.isdisjoint(member.client for member in listed.members):
                     return listed

@@ -8,6 +8,7 @@ from typing import Final
 
 from raftpay.health.findings import span
 from raftpay.protocol import FollowingInfo, NodeStatus
+from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import utc_text
 
@@ -25,12 +26,12 @@ def refusal(status: NodeStatus) -> str:
 
 
 def closed(status: NodeStatus) -> str:
-    return "Another cluster has taken over" if status.leads and status.epoch.is_ended else ""
+    return "Another cluster has taken over" if status.leads and state_of(status) is LedgerState.CLOSED else ""
 
 
 def unopened(status: NodeStatus) -> str:
     epoch = status.epoch
-    if not status.leads or epoch.is_open or epoch.is_ended or epoch.is_copy or status.following is not None:
+    if not status.leads or state_of(status) is not LedgerState.UNOPENED or epoch.is_copy:
         return ""
     return f"The ledger was restored as of {utc_text(epoch.time)} UTC. It answers queries only"
 

@@ -23,7 +23,6 @@ from raftpay.protocol.recovery import Opening as Opening
 from raftpay.protocol.recovery import Predecessor as Predecessor
 from raftpay.protocol.recovery import RejoinState
 from raftpay.protocol.recovery import ShippingInfo as ShippingInfo
-from raftpay.protocol.recovery import Standing as Standing
 from raftpay.protocol.recovery import Welcome as Welcome
 from raftpay.protocol.relays import RelayReply
 from raftpay.protocol.replies import AccessInfo as AccessInfo

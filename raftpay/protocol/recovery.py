@@ -1,12 +1,9 @@
 """The reply types that describe backups, restores and standbys."""
 
-from typing import Final, Literal
+from typing import Final
 
 from msgspec import Struct
 
-# A node's standing says how sure it is that its cluster has the live ledger, listed from most to least sure. Replies
-# carry it as a plain string, because later releases may add values.
-Standing = Literal["live", "unconfirmed", "unopened", "fenced", "leaderless", "standby", "closed"]
 # These bound how long the primary must be silent before a standby promotes itself. The minimum allows for an idle
 # cluster, which logs only every ten seconds and may change its leader meanwhile.
 SILENCE_S_MIN: Final = 20.0

@@ -51,6 +51,7 @@ from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_eve
 from raftpay.replica.replica import Replica
 from raftpay.server.callers import LOCAL, operations_of, with_current_rights
 from raftpay.server.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
+from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.limited_writes import token_mark
 from raftpay.server.protection import FencePort
@@ -64,11 +65,16 @@ class AdminOperations:
     """Handles requests of controllers and admins. Each public method implements the operation of the same name."""
 
     def __init__(
-        self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, refusals: RefusalSender
+        self,
+        config: ClusterConfig,
+        replica: Replica,
+        group_commit: GroupCommit,
+        epoch_changer: EpochChanger,
+        refusals: RefusalSender,
     ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._machine = replica.machine
-        self._group_commit, self._refusals = group_commit, refusals
+        self._group_commit, self._epoch_changer, self._refusals = group_commit, epoch_changer, refusals
         # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
         self._changes: set[asyncio.Task[None]] = set()
 
@@ -177,7 +183,7 @@ class AdminOperations:
             raise ProtocolError("this cluster has no TLS: every program on its machine may do everything")
         if self._awaits_opening():
             act = AuditEvent(call.caller.name, description, entry)
-            self._group_commit.turn(call, check_single_request(act), self._machine.epoch)
+            self._epoch_changer.change(call, check_single_request(act), self._machine.epoch)
         elif not self._is_audited(call):
             call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
         elif entry.accounts:

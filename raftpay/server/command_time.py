@@ -1,4 +1,4 @@
-"""Chooses the timestamp that the leader gives to each command, for group_commit.py.
+"""Chooses the timestamp that the leader gives to each command, for proposer.py.
 
 The timestamp is the cluster's time, but always later than every earlier timestamp. The ledger's time may be ahead of
 the cluster's: slightly after a change of leader, or far if most clocks were wrong. Because it cannot go back, it then

@@ -203,10 +203,10 @@ class LimitedWrites:
         Group commit cannot do this check: if the version rose while the request waited there, it would be logged
         unchecked.
         """
-        if (version := self._group_commit.version) < CALLERS_VERSION:
+        if (version := self._group_commit.proposer.version) < CALLERS_VERSION:
             call.refuse(UNSUPPORTED, TOO_EARLY.format(feature, CALLERS_VERSION, version))
         elif not self._knows_callers:
-            self._group_commit.sweep()
+            self._group_commit.sweeper.sweep_now()
             call.refuse(UNAVAILABLE, "the cluster is switching to a new command version; try again")
         return not call.is_open
 
@@ -232,7 +232,7 @@ class LimitedWrites:
             return
         events = transfers_in(request)
         is_new = any(event.target_id and not is_in_prefix(event.debit_account, prefix) for event in events)
-        if is_new or self._group_commit.version >= CALLERS_VERSION:
+        if is_new or self._group_commit.proposer.version >= CALLERS_VERSION:
             self.refuses_early(
                 call, "a limited token's reversal, or its post or void that names no debit account of its own,"
             )

@@ -153,7 +153,7 @@ class Node:
         if self.shipping is not None:
             self.shipping.start()
         if self.fence is not None:
-            self.fence.start(self.service.group_commit.end)
+            self.fence.start(self.service.epoch_changer.close_ledger)
         if self.following is not None:
             self.following.start()
         if self.promoting is not None:

@@ -224,7 +224,7 @@ async def _serve(
     except StorageError as error:
         return error
     with contextlib.closing(watch):
-        node.service.group_commit.host_refusal = watch.refusal
+        node.service.lifecycle.host_refusal = watch.refusal
         node.service.group_commit.pacing.memory_free_bytes = memory_free_bytes
         notify_systemd_started(asyncio.get_running_loop())
         failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")

@@ -1,4 +1,8 @@
-"""What the service needs from the backup, the fence and the standby. recovery/ implements it; the node passes it in."""
+"""The interfaces through which request handling uses the backup, the fence and the standby.
+
+The packages backup and failover implement them. A node imports those packages only if its cluster file needs them,
+because their libraries are slow to load.
+"""
 
 from dataclasses import dataclass
 from typing import Protocol
@@ -15,16 +19,16 @@ class BackupPort(Protocol):
 
 
 class FencePort(Protocol):
+    # The backup target names a cluster that has taken over from this one.
     is_over: bool
-    """A successor has been seen."""
 
     @property
     def has_looked(self) -> bool:
-        """Whether this node has looked for a successor since its start."""
+        """Whether this node has checked the backup target for a successor since it started."""
 
     @property
     def has_seen_target(self) -> bool:
-        """Whether this node has seen there what a leader must have seen, or its ledger does not use the target."""
+        """Whether this node has made the checks in the backup target that it needs in order to lead."""
 
     @property
     def is_fenced(self) -> bool:
@@ -32,22 +36,22 @@ class FencePort(Protocol):
 
     @property
     def lease(self) -> ClusterLease | None:
-        """None if this ledger needs no lease."""
+        """The cluster's lease from the backup target, or None if this ledger needs no lease."""
 
     def may_acknowledge(self) -> bool:
-        """False once another cluster may have taken over the ledger."""
+        """Return False once another cluster may have taken over the ledger."""
 
     @property
     def refusal(self) -> str:
-        """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
+        """Why this leader may not acknowledge writes and what to do; "" if it may, or is about to find out."""
 
 
 class TakeoverPort(Protocol):
     async def predecessor(self) -> Predecessor:
-        """The cluster that `inherit` ends. Raises NotCommitted."""
+        """Describe the cluster that `inherit` would replace. Raises NotCommitted."""
 
     async def inherit(self, replaces: int | None) -> None:
-        """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected, OutcomeUnknown."""
+        """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected or OutcomeUnknown."""
 
 
 class StandbyPort(Protocol):
@@ -55,7 +59,7 @@ class StandbyPort(Protocol):
     def info(self) -> FollowingInfo | None: ...
 
     async def take_over(self, *, accepts_loss: bool) -> None:
-        """Make this standby the successor of the cluster that it follows. Raises like `TakeoverPort.inherit`."""
+        """Make this standby the successor of its primary. Raises NotCommitted, Rejected or OutcomeUnknown."""
 
 
 class PromotionPort(Protocol):
@@ -63,21 +67,23 @@ class PromotionPort(Protocol):
     def info(self) -> ArmingInfo | None: ...
 
     async def arm(self, asked: ArmStandby, by: str) -> None:
-        """Raises like `TakeoverPort.inherit`."""
+        """Allow or forbid this standby to promote itself. Raises NotCommitted, Rejected or OutcomeUnknown."""
 
 
 class RejoinPort(Protocol):
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
-        """None while it is under way. Raises Rejected, NotCommitted."""
+        """Do this node's step of a failback. Return None while it is under way. Raises Rejected or NotCommitted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """shipping, fence, inheriting: None without [backup]. following, promoting: None without [standby]."""
+    """The parts of a node that guard against the loss of its site."""
 
+    # The next three parts are None if the cluster file has no [backup] section.
     shipping: BackupPort | None
     fence: FencePort | None
     inheriting: TakeoverPort | None
+    # The next two parts are None if the cluster file has no [standby] section.
     following: StandbyPort | None
     promoting: PromotionPort | None
     lease_clock: LeaseClock

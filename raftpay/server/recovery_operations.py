@@ -34,6 +34,7 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.server.callers import LOCAL, with_current_rights
 from raftpay.server.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
+from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.protection import Protection, RejoinPort, TakeoverPort
 from raftpay.server.reads import LinearizableReads
@@ -112,7 +113,7 @@ class EpochOperations:
         self,
         config: ClusterConfig,
         replica: Replica,
-        group_commit: GroupCommit,
+        epoch_changer: EpochChanger,
         reads: LinearizableReads,
         refusals: RefusalSender,
         *,
@@ -120,7 +121,7 @@ class EpochOperations:
     ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._replica, self._machine = replica, replica.machine
-        self._group_commit, self._reads, self._refusals = group_commit, reads, refusals
+        self._epoch_changer, self._reads, self._refusals = epoch_changer, reads, refusals
         self._inheriting, self._following = protection.inheriting, protection.following
         self._promoting = protection.promoting
         # The node's process sets this, because rejoining ends with a restart of the node.
@@ -192,7 +193,7 @@ class EpochOperations:
             return
         # Opening is audited even on a cluster without TLS, because it decides which balances are the real ones.
         act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
-        self._group_commit.turn(call, check_single_request(act), self._opened_epoch())
+        self._epoch_changer.change(call, check_single_request(act), self._opened_epoch())
 
     def open_automatically(self, evidence: str, admits: bool) -> None:
         """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason."""
@@ -203,7 +204,7 @@ class EpochOperations:
         # Admit writes automatically only if no earlier loss is still waiting for an operator's admission.
         if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
             acts.append(admission_event(BY, after.lineage))
-        self._group_commit.turn_automatically(acts, after)
+        self._epoch_changer.change_automatically(acts, after)
 
     def _opened_epoch(self) -> Epoch:
         epoch, own = self._machine.epoch, self._raft.bootstrap_id

@@ -171,7 +171,7 @@ class Sampler:
             host_stats.cpu_wait_s(threading.get_native_id()),
             host_stats.cpu_pressure_s(),
             status.usage.written_bytes,
-            self._service.group_commit.answered_count,
+            self._service.group_commit.proposer.answered_count,
             status.scrub.found,
             self._raft.retransmits(),
         )
@@ -182,7 +182,7 @@ class Sampler:
         fsyncs, commits, delays = health.fsyncs.last, health.commits.last, health.loop_delays.last
         unfinished_s = max(self._raft.syncing_s, new.steady_s - (self._probing_s or new.steady_s))
         shipping, expires_s = status.shipping, status.certificate_expires_s
-        declined = self._service.group_commit.declined
+        declined = self._service.group_commit.proposer.declined
         sample = Sample(
             time_s=self._epoch_s + new.steady_s,
             span_s=span_s,

@@ -48,7 +48,9 @@ from raftpay.server.admin_operations import AdminOperations, AutomationOperation
 from raftpay.server.callers import ACCESS_REVOKED, UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
 from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
 from raftpay.server.change_feed import ChangeWaiters, changes_after, pre_encode
+from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
+from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.limited_writes import LimitedWrites
 from raftpay.server.protection import Protection
 from raftpay.server.query_replies import LookupReply, strip_lineage, with_lineage
@@ -107,20 +109,22 @@ class Service:
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         raft, self._machine = replica.raft, replica.machine
-        self.reporter = StatusReporter(config, name, replica, protection)
+        self.lifecycle = Lifecycle(replica, protection)
+        self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
         self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for)
-        self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
+        self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle)
+        self.epoch_changer = EpochChanger(replica, self.group_commit)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
         self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, _changes))
         self.epochs = EpochOperations(
-            config, replica, self.group_commit, self.reads, self._refusals, protection=protection
+            config, replica, self.epoch_changer, self.reads, self._refusals, protection=protection
         )
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         self.after_loss = LossOperations(replica, self.group_commit)
         self.relays = RelayOperations(replica, self.group_commit, protection.fence)
         self.automation = AutomationOperations(replica, self.group_commit, protection.fence)
-        self.admin = AdminOperations(config, replica, self.group_commit, self._refusals)
+        self.admin = AdminOperations(config, replica, self.group_commit, self.epoch_changer, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         """Start a request. Its call is answered or refused, now or later.
@@ -182,7 +186,7 @@ class Service:
         if caller is not None:
             call.connection.identify(caller)
             call.answer(caller.name)
-        elif self.reporter.authority.may_reject_token:
+        elif self.lifecycle.may_reject_token:
             call.refuse(BAD_TOKEN, "the token is unknown, or was revoked: ask an admin for another one")
         else:
             call.refuse(
@@ -218,18 +222,18 @@ class Service:
         else:
             self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
 
-    def _refuse_if_stale(self, call: Call, request: Request, *, has_asked_leader: bool = False) -> bool:
+    def _refuse_if_stale(self, call: Call, request: Request, *, has_passed_barrier: bool = False) -> bool:
         """Refuse a query and return True if another cluster may have newer data and the query accepts no stale read."""
         # Clients send an empty lookup only to find out whether there is a leader, so it is never refused here.
         if _read_of(request) == "local" or request == LookupRequest([]):
             return False
-        if why := self.reporter.authority.refusal(has_asked_leader=has_asked_leader):
+        if why := self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier):
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 
     def _answer(self, call: Call, answer: QueryFunction, request: Request, admitted: Caller) -> Iterator[None]:
         # Check again, because the node may have learned of a successor cluster while the call was waiting.
-        if self._refuse_if_stale(call, request, has_asked_leader=True):
+        if self._refuse_if_stale(call, request, has_passed_barrier=True):
             return
         caller = with_current_rights(call.caller, self._ledger.access)
         if not caller.operations:
@@ -276,14 +280,14 @@ class Service:
     def _refuse_cursor(self, call: Call, error: CursorLost) -> None:
         if error.rewind_to:
             call.refuse(f"{INVALID}/{error.code}/{error.rewind_to}/{error.sequence}", str(error))
-        elif self.reporter.authority.standing == "unconfirmed":
+        elif not self.lifecycle.may_reject_cursor:
             call.refuse(UNAVAILABLE, "this node does not know the cursor, but another cluster may have taken over")
         else:
             call.refuse(f"{INVALID}/{error.code}", str(error))
 
     def _clock(self, call: Call, request: ReadRequest) -> None:
         def answer(ledger: Ledger, *_: object) -> LedgerClock:
-            return LedgerClock(self.group_commit.now_ns(), query_replies.period_lock(ledger).offset_minutes)
+            return LedgerClock(self.group_commit.proposer.now_ns(), query_replies.period_lock(ledger).offset_minutes)
 
         self._submit_query(answer, call, request, is_heavy=False)
 

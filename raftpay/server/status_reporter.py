@@ -20,14 +20,15 @@ from raftpay.protocol import (
     UsageInfo,
     Welcome,
 )
+from raftpay.protocol.ledger_state import LedgerState
 from raftpay.raft.configurations import voters
 from raftpay.raft.node import PeerStatus
 from raftpay.raft.node_health import HealthSurvey
 from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay.replica.replica import Replica
 from raftpay.server.admin_operations import unlogged_steps
-from raftpay.server.authority import Authority
 from raftpay.server.calls import Call
+from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.protection import Protection
 from raftpay.server.recovery_operations import describe_epoch, is_admitted
 from raftpay.server.relay_positions import RelayTable
@@ -38,25 +39,27 @@ from raftpay.storage.marker_files import read_restore_point
 class StatusReporter:
     """Collects the state of the node called `name` from Raft, the ledger and the backup."""
 
-    def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
+    def __init__(
+        self, config: ClusterConfig, name: str, replica: Replica, protection: Protection, lifecycle: Lifecycle
+    ) -> None:
         self._config, self._name = config, name
         self._raft, self._ledger, self._scrubber = replica.raft, replica.ledger, replica.scrubber
         self._machine, self._protection = replica.machine, protection
         self._replica, self._restored_to = replica, read_restore_point(replica.disk)
         self._relays = RelayTable(replica)
         self._started = time.monotonic()
-        self.authority = Authority(replica, protection)
+        self._lifecycle = lifecycle
 
     def greet(self, call: Call, request: Greeting) -> None:
         call.connection.lineage = request.lineage
-        epoch, standing = self._machine.epoch, self.authority.standing
+        epoch, state = self._machine.epoch, self._lifecycle.state
         # Report the ledger as open only if that is certain: a client adopts the lineage of the first open ledger.
-        is_open = epoch.is_open and standing != "leaderless" and not self.authority.is_empty
+        is_open = epoch.is_open and state is not LedgerState.LEADERLESS and not self._lifecycle.is_empty
         call.answer(
             Welcome(
                 **asdict(replace(describe_epoch(epoch), is_open=is_open)),
                 roles=tuple(sorted({operation.role.value for operation in call.caller.operations})),
-                standing=standing,
+                standing=state.value,
                 founding_id=self._raft.bootstrap_id,
                 ancestors=self._ancestors(),
                 members_index=self._raft.members_index,
@@ -153,7 +156,7 @@ class StatusReporter:
             epoch=describe_epoch(
                 self._machine.epoch, is_admitted=is_admitted(self._machine.epoch, ledger, raft.command_version)
             ),
-            standing=self.authority.standing,
+            standing=self._lifecycle.state.value,
             waits_for=raft.waits_for,
             refusal=refusal,
             certificate_expires_s=None if tls is None else tls.expires_s,

@@ -268,7 +268,7 @@ def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
             dying: list[asyncio.Task[None]] = []
             assert leader.fence is not None
             # It has seen its heir, and cannot close the books any more.
-            leader.service.group_commit._propose = lambda *_: (
+            leader.service.group_commit.proposer.propose = lambda *_: (
                 dying or dying.append(asyncio.create_task(old.close_node(leader)))
             )
             new = await standby.client(first)
@@ -348,7 +348,7 @@ def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both
             successor = await standby.leader()
             client = await standby.client(successor)
             await take_over(client)
-            successor.service.group_commit.end(7)
+            successor.service.epoch_changer.close_ledger(7)
             await until(lambda: successor.replica.machine.epoch.successor)
 
             assert (await client.refusal("take_over"))[0] == "invalid"

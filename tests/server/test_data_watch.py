@@ -21,7 +21,7 @@ async def watched(run_cluster: RunCluster) -> AsyncIterator[tuple[Cluster, Clien
         with ExitStack() as watches:
             for node in cluster.nodes.values():
                 watch = watches.enter_context(closing(DataWatch(node.replica)))
-                node.service.group_commit.host_refusal = watch.refusal
+                node.service.lifecycle.host_refusal = watch.refusal
             yield cluster, client
 
 

@@ -18,8 +18,9 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.replica.state_machine import COMMAND_VERSION
-from raftpay.server.group_commit import OVERTAKING_MAX, ROUND_TRIP_STEP_US
+from raftpay.server.group_commit import OVERTAKING_MAX
 from raftpay.server.node import Node
+from raftpay.server.proposer import ROUND_TRIP_STEP_US
 from raftpay.server.requests import check_create_transfers
 from raftpay.server.rpc_calls import RpcCall
 from tests.server.cluster import Cluster, run_scenario, until
@@ -304,7 +305,7 @@ def test_on_a_long_link_the_next_command_does_not_wait_for_the_one_before(run_cl
 
             for number in range(3):
                 client.send_transfers(payment(f"t{number}"))
-                await until(lambda count=number + 1: leader.service.group_commit.in_flight_count == count)  # type: ignore[misc]
+                await until(lambda count=number + 1: len(leader.service.group_commit.proposer.in_flight) == count)  # type: ignore[misc]
 
     run_scenario(scenario)
 
@@ -317,7 +318,7 @@ def test_a_full_queue_refuses_more_as_overloaded(run_cluster: RunCluster) -> Non
             leader = await cut_off_leader(cluster)
             client = await cluster.client(leader)
             in_flight = client.send_transfers(payment("t0"))
-            await until(lambda: leader.service.group_commit.in_flight_count == 1)
+            await until(lambda: len(leader.service.group_commit.proposer.in_flight) == 1)
 
             queued = [client.send_transfers(payment(f"t{i}")) for i in range(1, 4)]
             code, message = await client.refusal_of(client.send_transfers(payment("t4")))
@@ -358,7 +359,7 @@ def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(
     run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # One command in flight, however long round trips take on a busy machine.
-    monkeypatch.setattr("raftpay.server.group_commit.ROUND_TRIP_STEP_US", 10**9)
+    monkeypatch.setattr("raftpay.server.proposer.ROUND_TRIP_STEP_US", 10**9)
 
     async def scenario() -> None:
         async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:
@@ -408,7 +409,7 @@ def test_what_waits_too_long_is_unavailable_before_the_log_and_unknown_in_it(run
             leader = await cut_off_leader(cluster)
             client = await cluster.client(leader)
             in_flight = client.send_transfers(payment("t0"))
-            await until(lambda: leader.service.group_commit.in_flight_count == 1)
+            await until(lambda: len(leader.service.group_commit.proposer.in_flight) == 1)
             queued = client.send_transfers(payment("t1"))
 
             assert await client.refusal_of(in_flight) == (

@@ -151,7 +151,7 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
             grant = AuditEvent(
                 "operator", "add_access old payer shop:", Access("old", "payer", token_hash(token), "shop:")
             )
-            await until(lambda: not leader.service.group_commit.in_flight_count)
+            await until(lambda: not len(leader.service.group_commit.proposer.in_flight))
             await leader.raft.propose(
                 build_command(leader.replica.ledger.time + 1, [check_single_request(grant)], version=3)
             )

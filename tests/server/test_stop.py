@@ -37,7 +37,7 @@ def test_a_stopping_leader_finishes_what_it_accepted_and_hands_over(run_cluster:
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
             numbers = [client.send_transfers(Transfer(f"t{i}", "alice", "bob", 1)) for i in range(200)]
-            await until(lambda: leader.service.group_commit.in_flight_count > 0)
+            await until(lambda: len(leader.service.group_commit.proposer.in_flight) > 0)
 
             stopping = asyncio.create_task(leader.stop())
             answers = [await client.response(number) for number in numbers]

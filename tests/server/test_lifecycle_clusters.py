@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -9,12 +10,13 @@ from raftpay import Account, AsyncClient, CursorLost, NotCommitted, Transfer
 from raftpay.admin.discovery import live_addresses
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
+from raftpay.config import StandbyConfig
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.health.doctor import Doctor
 from raftpay_cli.root import run
 from tests.gateway.web import in_thread
 from tests.reconcile.test_report import raftpay
-from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
 from tests.server.test_admin_operations import level
 from tests.server.test_recovery_operations import restored, running
 
@@ -96,3 +98,22 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
 
     assert (export("standby"), export("copy", "--refuse-copy"), [*(tmp_path / "copy").rglob("*.parquet")]) == (8, 2, [])
     assert export("copy") == 0
+
+
+def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_reads_alike(make_config, tmp_path):
+    async def scenario():
+        config = make_config()
+        for is_mistaken in (False, True):
+            standby = StandbyConfig((tmp_path / "elsewhere").as_uri(), None) if is_mistaken else None
+            cluster = Cluster(replace(config, standby=standby), is_founded=is_mistaken)
+            try:
+                await cluster.start()
+                leader = await cluster.leader()
+                async with AsyncClient(config.client_addresses) as client:
+                    await client.create_account(Account(f"a-{is_mistaken}", "EUR"))
+                    assert await client.lookup_accounts([f"a-{is_mistaken}"]) != [None]
+                assert (leader.following is not None, leader.service.lifecycle.state) == (is_mistaken, "live")
+            finally:
+                await cluster.close()
+
+    run_scenario(scenario)

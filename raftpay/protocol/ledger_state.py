@@ -1,0 +1,57 @@
+"""The states of a ledger, as a node reports them in the `standing` field of its status and its greeting.
+
+server/lifecycle.py decides the state and what it allows. The enum is here because clients, the gateway and the health
+checks need it too, and they import nothing of the server. Replies carry the state as a plain string, so that a later
+release can add one.
+"""
+
+from enum import StrEnum
+from typing import Final
+
+from raftpay.protocol.recovery import Welcome
+from raftpay.protocol.status import NodeStatus
+
+
+class LedgerState(StrEnum):
+    """What one node knows about its ledger. A client that can choose between clusters prefers the earlier states."""
+
+    # The ledger is open, and no other cluster has taken over.
+    LIVE = "live"
+    # The ledger is open, but the node has not confirmed in the backup target that it is still the primary.
+    UNCONFIRMED = "unconfirmed"
+    # The ledger was restored from a backup, and is read-only until an admin opens it.
+    UNOPENED = "unopened"
+    # The leader's lease has run out, so another cluster may have taken over.
+    FENCED = "fenced"
+    # The node knows no leader, or has no data yet. It may be the remainder of a cluster that was replaced.
+    LEADERLESS = "leaderless"
+    # The ledger is a read-only replica that follows the backup of another cluster.
+    STANDBY = "standby"
+    # Another cluster has taken over, and this ledger will never change again.
+    CLOSED = "closed"
+
+    @property
+    def rank(self) -> int:
+        """The position of this state in the order of preference, from 0 for the best."""
+        return list(LedgerState).index(self)
+
+
+# In these states a node may answer queries and name its lineage, although the live ledger is in another cluster.
+MAYBE_STALE: Final = (LedgerState.UNCONFIRMED, LedgerState.UNOPENED, LedgerState.FENCED)
+_BY_NAME: Final = {state.value: state for state in LedgerState}
+
+
+def state_of(node: NodeStatus | Welcome) -> LedgerState:
+    """Return the state that a node reports. For an older release, which reports none, derive it from the epoch."""
+    if node.standing in _BY_NAME:
+        return _BY_NAME[node.standing]
+    epoch = node.epoch if isinstance(node, NodeStatus) else node
+    if epoch.is_ended:
+        return LedgerState.CLOSED
+    if isinstance(node, Welcome):
+        return LedgerState.LIVE if epoch.is_open else LedgerState.STANDBY
+    if node.following is not None:
+        return LedgerState.STANDBY
+    if node.leader is None:
+        return LedgerState.LEADERLESS
+    return LedgerState.LIVE if epoch.is_open else LedgerState.UNOPENED

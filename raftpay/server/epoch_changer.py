@@ -1,0 +1,46 @@
+"""Logs the entries that open or close the ledger (replica/epochs.py says what an epoch is).
+
+These entries bypass the write queue, because they must get into the log of a ledger that refuses all other writes.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftpay.ledger import AuditEvent
+from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.replica import Replica
+from raftpay.server.calls import Call
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.requests import CheckedRequest
+
+
+class EpochChanger:
+    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
+        self._group_commit, self._proposer = group_commit, group_commit.proposer
+
+    def change(self, call: Call, request: CheckedRequest, new_epoch: Epoch) -> None:
+        """Log an operator's request in a command of its own, with which `new_epoch` begins.
+
+        To record a request in a ledger that is not open, pass its present epoch. No time passes in the ledger then.
+        """
+        write = self._group_commit.deadlines.start(call, request, is_single=True)
+        self._proposer.propose([write], self._with_fork(new_epoch))
+
+    def change_automatically(self, events: Sequence[AuditEvent], new_epoch: Epoch) -> None:
+        """Try to begin `new_epoch` on this node's own decision. The caller checks the epoch to learn the outcome."""
+        self._proposer.propose_audit_events(events, self._with_fork(new_epoch), then=self._group_commit.flush_soon)
+
+    def close_ledger(self, successor: int) -> None:
+        """Close this ledger permanently, because the cluster with the bootstrap id `successor` has taken over."""
+        if self._raft.is_ready and self._machine.epoch.is_open:
+            self._proposer.propose([], replace(self._machine.epoch, is_open=False, successor=successor))
+
+    def _with_fork(self, new_epoch: Epoch) -> Epoch:
+        """Record where a standby's events begin to differ from those of the ledger that it has followed."""
+        is_standby = self._machine.epoch.lineage != self._raft.bootstrap_id
+        if is_standby and new_epoch.fork is None and self._proposer.version >= SETTINGS_VERSION:
+            return replace(new_epoch, fork=self._ledger.changes.end)
+        return new_epoch

@@ -1,0 +1,80 @@
+"""Logs an empty command, called a sweep, when a hold is due to expire and no request arrives to carry the time.
+
+The ledger has no clock: holds expire when a command with a later time is applied (ledger/ledger.py). Nodes also compare
+their digests after commands, so an idle leader sweeps every few seconds even if no hold is due.
+"""
+
+import asyncio
+from typing import Final
+
+from raftpay.replica.replica import Replica
+from raftpay.server.proposer import CommandProposer
+
+# A timer stays wrong if the clock is set while it runs, so the due time is checked at least this often.
+_TIMER_S_MAX: Final = 30.0
+# The ledger's clock and the event loop's timer may differ slightly. This minimum prevents a busy loop.
+_TIMER_S_MIN: Final = 0.005
+# How long to wait before trying again when a sweep could not be proposed, for example on a full disk.
+_RETRY_S: Final = 0.25
+# How long to wait for a new leader to become ready, which happens as soon as its first entry is committed.
+_READY_S: Final = 0.05
+# An idle leader sweeps this long after the last command.
+_IDLE_INTERVAL_NS: Final = 10 * 10**9
+# While digests differ and no majority agrees, no client is answered, so the nodes compare again sooner.
+_DISPUTED_INTERVAL_NS: Final = 10**9
+
+
+class ExpirySweeper:
+    """Keeps one timer, for the next sweep of a leader."""
+
+    def __init__(self, replica: Replica, proposer: CommandProposer) -> None:
+        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
+        self._proposer = proposer
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        # The ledger time by which the timer fires at the latest.
+        self._due_ns = 0
+        self._is_closed = False
+
+    def schedule(self) -> None:
+        """Sweep or set the timer, if this node leads and has no command in flight that would expire holds anyway."""
+        if self._is_closed or self._proposer.in_flight:
+            return
+        is_disputed = bool(self._raft.cross_checks.divergence.doubt)
+        next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else _IDLE_INTERVAL_NS)
+        due_ns = min(self._ledger.next_expiry or next_sample, next_sample)
+        if self._timer is not None and self._due_ns <= due_ns:
+            # Each command postpones the idle sweep. One timer that fires early is cheaper than a timer per command.
+            return
+        if self._raft.role != "leader" or not self._machine.epoch.is_open:
+            return
+        if not self._raft.is_ready and not is_disputed:
+            self._set_timer(_READY_S, due_ns=0)
+        elif self._ledger.account_count:
+            wait_s = self._proposer.time.wait_s(due_ns)
+            if wait_s > 0:
+                self._set_timer(min(max(wait_s, _TIMER_S_MIN), _TIMER_S_MAX), due_ns)
+            elif not self._proposer.propose([]):
+                self._set_timer(_RETRY_S, due_ns)
+
+    def sweep_now(self) -> None:
+        """Log a command without requests, unless a command is in flight anyway."""
+        if not self._proposer.in_flight:
+            self._proposer.propose([])
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.cancel()
+
+    def _set_timer(self, wait_s: float, due_ns: int) -> None:
+        self.cancel()
+        self._due_ns, self._timer = due_ns, self._loop.call_later(wait_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.schedule()

@@ -1,0 +1,200 @@
+"""Decides the state of this node's ledger, and whether the node may take a write or answer a read.
+
+`decide_state` turns facts into a `LedgerState`, and `RULES` says what each state allows and what a refused client is
+told. `Lifecycle` collects the facts from the running node and applies both. A node knows only its own cluster, so it
+reports its state, and clients compare the clusters (client/live_ledger.py).
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import Struct
+
+from raftpay.errors import LedgerClosedError, NotLeaderError
+from raftpay.protocol.ledger_state import LedgerState
+from raftpay.replica.replica import Replica
+from raftpay.server.protection import Protection
+
+
+class LedgerFacts(Struct, frozen=True, gc=False):
+    """Everything that the state of a ledger depends on, as one node sees it at one moment."""
+
+    # The ledger's last entry, or the backup target, names a cluster that has taken over.
+    has_successor: bool
+    # The cluster follows the backup of another cluster.
+    is_following: bool
+    # The node knows a leader, and has applied more than the first entry that every log begins with.
+    has_leader_and_data: bool
+    # The ledger carries out commands: it began empty, or was opened after its recovery.
+    is_open: bool
+    # This node leads and needs a lease from the backup target, but has none at the moment.
+    has_lost_lease: bool
+    # The fence has confirmed that no other cluster took over, or the ledger has no fence.
+    is_confirmed: bool
+
+
+def decide_state(facts: LedgerFacts) -> LedgerState:
+    """Return the state that follows from the facts. The first condition that holds decides."""
+    if facts.has_successor:
+        return LedgerState.CLOSED
+    if facts.is_following:
+        return LedgerState.STANDBY
+    if not facts.has_leader_and_data:
+        return LedgerState.LEADERLESS
+    if not facts.is_open:
+        return LedgerState.UNOPENED
+    if facts.has_lost_lease:
+        return LedgerState.FENCED
+    return LedgerState.LIVE if facts.is_confirmed else LedgerState.UNCONFIRMED
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateRules:
+    """What a ledger in one state allows, and what it tells a client whom it refuses."""
+
+    # The reason for refusing a write, or None if the leader takes writes.
+    write_refusal: str | None
+    # The reason for refusing a read that must be current, or None. Local reads are always answered.
+    read_refusal: str | None
+    # Whether the leader may call an unknown token invalid. Otherwise the token may be valid in another cluster.
+    may_reject_token: bool
+    # Whether the node may call an unknown cursor invalid, rather than have the client try elsewhere.
+    may_reject_cursor: bool = True
+
+
+_STALE_COPY: Final = 'or read a stale copy with read="local" (--local)'
+_READ_ELSEWHERE: Final = f"another cluster has the latest payments: use that one, {_STALE_COPY}"
+_CHECKING: Final = "nothing was written: the leader is checking that no other cluster has taken over"
+
+RULES: Final = {
+    LedgerState.LIVE: StateRules(write_refusal=None, read_refusal=None, may_reject_token=True),
+    LedgerState.UNCONFIRMED: StateRules(
+        write_refusal=_CHECKING, read_refusal=None, may_reject_token=False, may_reject_cursor=False
+    ),
+    LedgerState.UNOPENED: StateRules(
+        write_refusal=(
+            "the ledger is read-only: it was restored from a backup, and may lack payments. Nothing was written. An "
+            "admin opens it with `raftpay open`"
+        ),
+        read_refusal=None,
+        may_reject_token=True,
+    ),
+    LedgerState.FENCED: StateRules(
+        write_refusal=_CHECKING,
+        read_refusal=(
+            "the leader has no lease from the backup target (lease_s), so another cluster may have the latest "
+            f"payments: see `raftpay status`, {_STALE_COPY}"
+        ),
+        may_reject_token=False,
+    ),
+    # Reads are not refused here, because their read barrier waits for a leader.
+    LedgerState.LEADERLESS: StateRules(
+        write_refusal="nothing was written: the cluster has no leader yet", read_refusal=None, may_reject_token=False
+    ),
+    LedgerState.STANDBY: StateRules(
+        write_refusal=(
+            "this is a standby, which takes no payments. Nothing was written: use the cluster that it follows"
+        ),
+        read_refusal=_READ_ELSEWHERE,
+        may_reject_token=False,
+    ),
+    LedgerState.CLOSED: StateRules(
+        write_refusal="another cluster has taken over this ledger. Nothing was written: use the addresses of its nodes",
+        read_refusal=_READ_ELSEWHERE,
+        may_reject_token=False,
+    ),
+}
+
+
+class Lifecycle:
+    """Applies `decide_state` and `RULES` to a running node."""
+
+    def __init__(self, replica: Replica, protection: Protection) -> None:
+        self._raft, self._machine = replica.raft, replica.machine
+        self._fence, self._following = protection.fence, protection.following
+        # Returns why this node's host cannot take writes and what to do about it, or "" if it can.
+        self.host_refusal: Callable[[], str] = lambda: ""
+        self._raft.reads.is_fenced = self._is_fenced
+
+    @property
+    def state(self) -> LedgerState:
+        return decide_state(self._collect_facts())
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether this node has no data yet, so that its epoch is a default rather than that of its cluster."""
+        return self._raft.applied_index <= 1
+
+    @property
+    def may_reject_token(self) -> bool:
+        return self._raft.is_ready and RULES[self.state].may_reject_token
+
+    @property
+    def may_reject_cursor(self) -> bool:
+        return RULES[self.state].may_reject_cursor
+
+    def check_writable(self) -> None:
+        """Raise NotLeaderError or LedgerClosedError unless this node may put a write into the log."""
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        refusal = RULES[self.state].write_refusal
+        if cause := self.outage_cause():
+            raise LedgerClosedError(f"nothing was written: {cause}")
+        if refusal is not None:
+            raise LedgerClosedError(refusal)
+
+    def outage_cause(self) -> str:
+        """Return why the fence or the host keeps an open ledger from taking writes and what to do, or ""."""
+        if not self._machine.epoch.is_open:
+            return ""
+        return (self._fence is not None and self._fence.refusal) or self.host_refusal()
+
+    def may_acknowledge(self) -> bool:
+        """Return whether a committed write may be acknowledged, which ends once another cluster may have taken over.
+
+        This asks only the fence, because a write stays committed even if this node has stopped leading since.
+        """
+        return self._fence is None or self._fence.may_acknowledge()
+
+    def closed_error(self) -> LedgerClosedError:
+        """Return the error for a write that had no effect, because the ledger was not open when it was applied."""
+        return LedgerClosedError(RULES[self.state].write_refusal or RULES[LedgerState.UNOPENED].write_refusal)
+
+    def read_refusal(self, *, has_passed_barrier: bool) -> str | None:
+        """Return why a read that must be current is refused, or None if it may be answered."""
+        state = self.state
+        if state in (LedgerState.CLOSED, LedgerState.STANDBY):
+            return RULES[state].read_refusal
+        # A lease that is only late may be renewed while the read waits at its barrier.
+        if not has_passed_barrier:
+            return None
+        # A follower learns about the lease from the leader's answer to the barrier.
+        if self._raft.role != "leader" and self._raft.reads.was_fenced:
+            state = LedgerState.FENCED
+        return RULES[state].read_refusal
+
+    def _collect_facts(self) -> LedgerFacts:
+        raft, fence, epoch = self._raft, self._fence, self._machine.epoch
+        is_leader, is_empty = raft.role == "leader", self.is_empty
+        if fence is None or epoch.is_copy:
+            is_confirmed = True
+        elif is_leader:
+            is_confirmed = fence.may_acknowledge()
+        else:
+            leader = raft.health.peers.get(raft.leader or "")
+            is_confirmed = fence.has_looked and not (leader and leader.is_refusing)
+        return LedgerFacts(
+            has_successor=epoch.successor != 0 or (fence is not None and fence.is_over),
+            # An open ledger with data takes payments, even if its cluster file has a [standby] section by mistake.
+            is_following=(
+                self._following is not None and (is_empty or not epoch.is_open) and self._following.info is not None
+            ),
+            has_leader_and_data=raft.leader is not None and not is_empty,
+            is_open=epoch.is_open,
+            has_lost_lease=is_leader and not is_confirmed and self._is_fenced(),
+            is_confirmed=is_confirmed,
+        )
+
+    def _is_fenced(self) -> bool:
+        return self._fence is not None and self._machine.epoch.is_open and self._fence.is_fenced
