@@ -1,12 +1,12 @@
-"""The house itself: which room may import which, how large files and functions may grow, what must stay light.
+"""The structure of the code: which package may import which, and how large files and functions may grow.
 
-The floors are those of docs/internals/architecture.md. The sizes are ratchets: an exception is written here with its
-reason.
+The layers are those of docs/internals/architecture.md.
 """
 
 import ast
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,78 +16,57 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = {"raftpay": ROOT / "raftpay", "raftpay_cli": ROOT / "cli" / "raftpay_cli"}
 
-FLOORS = {
-    "errors": 0,
-    "log": 0,
-    "addresses": 0,
-    "zstd": 0,
-    "times": 0,
-    "lease_clock": 0,
-    "drafts": 0,
-    "indicators": 0,
-    "ledger": 0,
-    "native": 0,
-    "money": 1,
-    "storage": 1,
-    "archive": 1,
-    "wire": 1,
-    "config": 1,
-    "operations": 1,
-    "raft": 2,
-    "client": 2,
-    "app": 3,
-    "health": 4,
-    "replica": 4,
-    "payments": 4,
-    "service": 5,
-    "recovery": 5,
-    "fronts": 6,
-    "node": 7,
-    "ops": 8,
-    "sim": 8,
-    "raftpay": 8,
-    "gateway": 8,
-    "relay": 8,
-    "local": 9,
-    "drills": 10,
-    "raftpay_cli": 11,
-    "pytest_plugin": 11,
+# The packages and top-level modules of each layer, lowest first. "raftpay" is the package's own __init__.py.
+LAYERS = [
+    "errors log addresses zstd times lease_clock atomic_file indicators former_paths native",
+    "ledger storage wire config",
+    "money history protocol",
+    "raft client",
+    "app",
+    "health replica payments",
+    "backup",
+    "failover",
+    "server",
+    "reconcile",
+    "analytics",
+    "admin gateway relay raftpay",
+    "local",
+    "lab",
+    "raftpay_cli pytest_plugin",
+]
+LAYER_OF = {package: number for number, packages in enumerate(LAYERS) for package in packages.split()}
+# Packages that one package must not reach even indirectly, although they are in lower layers.
+UNREACHABLE = {
+    # These three carry bytes, and know nothing of what the bytes mean.
+    "raft": {"ledger"},
+    "storage": {"ledger"},
+    "wire": {"ledger"},
+    "server": {"payments"},
+    "gateway": {"server"},
 }
-# Rooms of one floor do not import each other, with these doors as the exceptions.
-SIDE_DOORS = {
-    ("raftpay", "node"): "the front door re-exports nothing of the node, but may name it for lazy loading",
-    ("ops", "local"): "ops/local.py and ops/ports.py keep the paths of earlier releases importable",
-    ("ops", "drills"): "so does ops/drills/",
-    ("archive", "storage"): "sealed files lie on the disk that storage gives, and a simulation stands in for it there",
-    ("ledger", "errors"): "the errors are a floor of their own, below everything",
-    ("ledger", "native"): "the compiled part of the ledger, which knows it only by what it is given",
-}
-# The parts of a room, lowest first.
-PARTS = {
+# The subpackages of a package, lowest first.
+SUBPACKAGES = {
     "ledger": ["tables", "rules", "snapshot", "query"],
-    "archive": ["parquet", "index", "sql"],
-    "recovery": ["stores", "live", "reconcile"],
+    "history": ["parquet", "index"],
 }
-# These rooms carry bytes: the books are none of their business.
-BLIND_ROOMS = {"raft", "storage", "wire"}
-# One room, one outside library.
-OWNED_LIBRARIES = {
+# The only packages that may import each outside library.
+LIBRARY_USERS = {
     "pysyncobj": {"raft"},
-    "prometheus_client": {"node"},
+    "prometheus_client": {"server"},
     "click": {"raftpay_cli"},
     "pytest": {"pytest_plugin"},
     "rich": {"raftpay_cli"},
-    "cryptography": {"ops", "recovery", "relay"},
-    "pyrage": {"recovery"},
+    "cryptography": {"admin", "backup", "relay"},
+    "pyrage": {"backup"},
     "backports": {"zstd"},
-    "obstore": {"recovery"},
-    "crc32c": {"storage", "wire", "archive"},
-    "duckdb": {"archive", "drills"},  # a drill reads an export as its users do
-    "numpy": {"archive"},
-    "aiohttp": {"gateway", "relay", "drills"},  # a bench loads a gateway
+    "obstore": {"backup"},
+    "crc32c": {"storage", "wire", "history", "lab"},
+    "duckdb": {"history", "analytics", "lab"},  # A drill reads an export as its users do.
+    "numpy": {"history", "analytics", "lab"},
+    "aiohttp": {"gateway", "relay", "lab"},  # A benchmark sends requests to a gateway.
     "nats": {"relay"},
 }
-# Nothing that waits, asks the clock or rolls dice may take part in the books.
+# The ledger must be deterministic, so it may not wait, read a clock or draw random numbers.
 IMPURE_MODULES = {
     "asyncio",
     "logging",
@@ -102,17 +81,17 @@ IMPURE_MODULES = {
     "datetime",
 }
 
+# Both classes of each name are public, for example in the Python client and in the OpenAPI document.
+PUBLIC_TWICE = {"PayOptions", "PayRun", "StatementLine"}
 FILE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 POSITIONAL_PARAMETERS_MAX = 5
-LONGER_FILES: dict[str, tuple[int, str]] = {}
-LONGER_FUNCTIONS: dict[str, tuple[int, str]] = {}
 FORBIDDEN_FILE_NAMES = {"utils.py", "helpers.py", "common.py", "base.py"}
 
 
 @dataclass(frozen=True)
 class Module:
-    """A file of the house, read once. imports: (line, name), wherever in the file, names of submodules included."""
+    """A source file. `imports` has the line and name of each import anywhere in it, including submodules."""
 
     name: str
     path: Path
@@ -122,10 +101,10 @@ class Module:
     imports: tuple[tuple[int, str], ...]
 
     @property
-    def room(self) -> str:
-        package, _, rest = self.name.partition(".")
-        if package != "raftpay":
-            return package
+    def package(self) -> str:
+        top, _, rest = self.name.partition(".")
+        if top != "raftpay":
+            return top
         return rest.split(".")[0] if rest else "raftpay"
 
     @property
@@ -158,56 +137,74 @@ def read_module(package: str, folder: Path, path: Path) -> Module:
 
 
 @pytest.fixture(scope="module")
-def house() -> dict[str, Module]:
-    modules = [
+def modules() -> dict[str, Module]:
+    found = [
         read_module(package, folder, path)
         for package, folder in PACKAGES.items()
         for path in sorted(folder.rglob("*.py"))
     ]
-    return {module.name: module for module in modules}
+    return {module.name: module for module in found}
 
 
-def test_a_door_opens_only_downward(house: dict[str, Module]) -> None:
-    wrong = []
-    for module in house.values():
-        here = module.room
-        for line, name in module.imports:
-            if name == "raftpay" or name not in house:
-                continue
-            there = house[name].room
-            if there == here or (here, there) in SIDE_DOORS:
-                continue
-            if FLOORS[there] >= FLOORS[here]:
-                wrong.append(f"{module.path}:{line}: floor {FLOORS[here]} imports {name} of floor {FLOORS[there]}")
-            if here in BLIND_ROOMS and there == "ledger":
-                wrong.append(f"{module.path}:{line}: {here} carries bytes and must not know the ledger")
-
-    assert wrong == []
-
-
-@pytest.mark.parametrize("room", PARTS)
-def test_a_part_of_a_room_imports_no_higher_part(house, room):
-    parts = [f"raftpay.{room}.{part}." for part in PARTS[room]]
-
-    for place, part in enumerate(parts):
-        used = {name for module in house.values() if module.name.startswith(part) for _, name in module.imports}
-        assert used
-        assert [name for name in used if name.startswith(tuple(parts[place + 1 :]))] == []
-
-
-def test_a_library_is_known_to_its_room_only(house: dict[str, Module]) -> None:
+def test_a_package_imports_only_from_lower_layers(modules: dict[str, Module]) -> None:
     wrong = [
-        f"{module.path}:{line}: {module.room} imports {name}"
-        for module in house.values()
+        f"{module.path}:{line}: imports {name}"
+        for module in modules.values()
         for line, name in module.imports
-        if module.room not in OWNED_LIBRARIES.get(name.split(".")[0], {module.room})
+        if name != "raftpay" and name in modules and modules[name].package != module.package
+        if LAYER_OF[modules[name].package] >= LAYER_OF[module.package]
     ]
 
     assert wrong == []
 
 
-def test_the_ledger_is_pure(house: dict[str, Module]) -> None:
-    ledger = [module for module in house.values() if module.room == "ledger"]
+@pytest.mark.parametrize("package", UNREACHABLE)
+def test_a_package_does_not_reach_what_it_must_not_know(modules: dict[str, Module], package: str) -> None:
+    waiting = [name for name, module in modules.items() if module.package == package]
+    importers = dict.fromkeys(waiting, "")
+    while waiting:
+        importer = waiting.pop()
+        for _, name in modules[importer].imports:
+            if name in modules and name != "raftpay" and name not in importers:
+                importers[name] = importer
+                waiting.append(name)
+
+    assert {name: by for name, by in importers.items() if modules[name].package in UNREACHABLE[package]} == {}
+
+
+def test_one_class_name_has_one_meaning(modules: dict[str, Module]) -> None:
+    places = defaultdict(list)
+    for module in modules.values():
+        for node in module.tree.body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                places[node.name].append(module.name)
+
+    assert {name for name, found in places.items() if len(found) > 1} == PUBLIC_TWICE
+
+
+@pytest.mark.parametrize("package", SUBPACKAGES)
+def test_a_subpackage_imports_no_higher_subpackage(modules, package):
+    parts = [f"raftpay.{package}.{part}." for part in SUBPACKAGES[package]]
+
+    for place, part in enumerate(parts):
+        used = {name for module in modules.values() if module.name.startswith(part) for _, name in module.imports}
+        assert used
+        assert [name for name in used if name.startswith(tuple(parts[place + 1 :]))] == []
+
+
+def test_a_library_is_imported_only_by_the_packages_that_own_it(modules: dict[str, Module]) -> None:
+    wrong = [
+        f"{module.path}:{line}: {module.package} imports {name}"
+        for module in modules.values()
+        for line, name in module.imports
+        if module.package not in LIBRARY_USERS.get(name.split(".")[0], {module.package})
+    ]
+
+    assert wrong == []
+
+
+def test_the_ledger_is_pure(modules: dict[str, Module]) -> None:
+    ledger = [module for module in modules.values() if module.package == "ledger"]
 
     impure = [
         f"{module.path}:{line}: {name}"
@@ -229,8 +226,8 @@ def test_the_ledger_is_pure(house: dict[str, Module]) -> None:
     assert waits == []
 
 
-def test_no_modules_import_each_other_in_a_circle(house: dict[str, Module]) -> None:
-    graph = {name: {other for _, other in module.imports if other in house} for name, module in house.items()}
+def test_no_modules_import_each_other_in_a_circle(modules: dict[str, Module]) -> None:
+    graph = {name: {other for _, other in module.imports if other in modules} for name, module in modules.items()}
     for package in graph:
         graph[package].discard(package)
     state: dict[str, int] = {}
@@ -254,23 +251,23 @@ def test_no_modules_import_each_other_in_a_circle(house: dict[str, Module]) -> N
     assert circles == []
 
 
-def test_files_and_functions_stay_small(house: dict[str, Module]) -> None:
+def test_files_and_functions_stay_small(modules: dict[str, Module]) -> None:
     too_long = []
-    for name, module in house.items():
+    for module in modules.values():
         lines = len(module.text.splitlines())
-        if lines > LONGER_FILES.get(name, (FILE_LINES_MAX, ""))[0]:
+        if lines > FILE_LINES_MAX:
             too_long.append(f"{module.path}: {lines} lines")
         for node in module.functions:
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > LONGER_FUNCTIONS.get(f"{name}.{node.name}", (FUNCTION_LINES_MAX, ""))[0]:
+            if lines > FUNCTION_LINES_MAX:
                 too_long.append(f"{module.path}:{node.lineno}: {node.name} has {lines} lines")
 
     assert too_long == []
 
 
-def test_functions_take_few_positional_parameters(house: dict[str, Module]) -> None:
+def test_functions_take_few_positional_parameters(modules: dict[str, Module]) -> None:
     too_many = []
-    for module in house.values():
+    for module in modules.values():
         for node in module.functions:
             decorated = any("command" in ast.unparse(decorator) for decorator in node.decorator_list)
             positional = [a.arg for a in (*node.args.posonlyargs, *node.args.args) if a.arg not in ("self", "cls")]
@@ -280,15 +277,15 @@ def test_functions_take_few_positional_parameters(house: dict[str, Module]) -> N
     assert too_many == []
 
 
-def test_each_module_says_what_lives_in_it(house: dict[str, Module]) -> None:
-    silent = [module.path for module in house.values() if module.text.strip() and not ast.get_docstring(module.tree)]
-    nameless = [module.path for module in house.values() if module.path.name in FORBIDDEN_FILE_NAMES]
+def test_each_module_says_what_lives_in_it(modules: dict[str, Module]) -> None:
+    silent = [module.path for module in modules.values() if module.text.strip() and not ast.get_docstring(module.tree)]
+    nameless = [module.path for module in modules.values() if module.path.name in FORBIDDEN_FILE_NAMES]
 
     assert silent == []
     assert nameless == []
 
 
-def test_the_front_door_is_short_and_light(processes) -> None:
+def test_importing_the_client_loads_nothing_heavy(processes) -> None:
     heavy = ("pysyncobj", "click", "rich", "pickle", "duckdb", "numpy", "cryptography", "raftpay.ledger.ledger")
     program = f"import raftpay.client, sys; print(sorted(set({heavy!r}) & set(sys.modules)))"
 
@@ -298,25 +295,25 @@ def test_the_front_door_is_short_and_light(processes) -> None:
     assert len((ROOT / "raftpay" / "__init__.py").read_text().splitlines()) < 80
 
 
-def test_every_room_has_a_floor(house: dict[str, Module]) -> None:
-    assert {module.room for module in house.values()} - FLOORS.keys() == set()
+def test_every_package_has_a_layer(modules: dict[str, Module]) -> None:
+    assert {module.package for module in modules.values()} - LAYER_OF.keys() == set()
 
 
-def test_pickle_is_imported_nowhere(house: dict[str, Module]) -> None:
+def test_pickle_is_imported_nowhere(modules: dict[str, Module]) -> None:
     users = [
-        name for name, module in house.items() if any(used.split(".")[0] == "pickle" for _, used in module.imports)
+        name for name, module in modules.items() if any(used.split(".")[0] == "pickle" for _, used in module.imports)
     ]
 
     assert users == []
 
 
-def test_only_wire_opens_tcp_connections(house: dict[str, Module]) -> None:
+def test_only_wire_opens_tcp_connections(modules: dict[str, Module]) -> None:
     opening = {"create_connection", "create_server", "start_server", "AF_INET", "getaddrinfo"}
     others = [
         f"{module.path}:{node.lineno}: {node.attr}"
-        for module in house.values()
+        for module in modules.values()
         # The gateway speaks HTTP, and is no part of a node.
-        if module.room not in ("wire", "sim") and module.name != "raftpay.gateway.server"
+        if module.package != "wire" and not module.name.startswith(("raftpay.lab.sim.", "raftpay.gateway.server"))
         for node in module.nodes
         if isinstance(node, ast.Attribute) and node.attr in opening
     ]

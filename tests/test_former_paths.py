@@ -1,0 +1,43 @@
+"""The import paths of earlier releases still offer the names that they offered then."""
+
+from importlib import import_module
+
+import pytest
+
+from raftpay.former_paths import FORMER_PATHS
+
+OFFERED = {
+    "raftpay.gateway.views": (
+        "Item Sum Decimals Timestamp By names_of PageOf BalanceView AccountView TransferView TransactionView ChangeView"
+    ),
+    "raftpay.operations": ("Role LedgerClock NodeStatus"),
+    "raftpay.ops.drills.standards": ("answers"),
+    "raftpay.ops.local": ("CONFIG_NAME LocalCluster NodeState"),
+    "raftpay.ops.pay": ("Acknowledgement CurrencyTotal Noun PayOptions PayRun Rejection Summary check_file pay_file"),
+    "raftpay.ops.ports": ("LOOPBACK fixed_ports free_pairs free_ports"),
+    "raftpay.ops.statement": (
+        "PAGE_TRANSFERS Books Line lines_of Reading Statement AsyncStatement camt053 camt_entries camt_head posted"
+    ),
+    "raftpay.payments.decimals": ("DECIMALS_MAX to_minor to_decimal"),
+    "raftpay.payments.json_lines": ("line_of event_in"),
+    "raftpay.payments.money": (
+        "TEXT_LENGTH_MAX EXPONENT_MAX EXPONENTS AmountError exponent_of check_listed parse format"
+    ),
+    "raftpay.payments.written": ("MARKS Written split currencies_of currency_code plain is_grouped both_ways"),
+}
+
+
+@pytest.mark.parametrize("path", [path for path, target in FORMER_PATHS.items() if target])
+def test_a_former_path_offers_its_names(path):
+    module = import_module(path)
+
+    assert [name for name in OFFERED[path].split() if not hasattr(module, name)] == []
+
+
+def test_a_former_path_gives_the_same_objects_as_the_present_one():
+    assert import_module("raftpay.ops.pay").PayOptions is import_module("raftpay.payments.legacy_api").PayOptions
+
+
+def test_a_path_that_was_never_public_is_not_found():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("raftpay.ops.probe")
