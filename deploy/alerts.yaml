@@ -1,4 +1,4 @@
-# Alert rules for Prometheus (docs/guides/metrics.md), made from raftpay/health/conditions.py by `make reference`.
+# Alert rules for Prometheus (docs/operate/monitor.md), made from raftpay/health/conditions.py by `make reference`.
 # Scrape the nodes of each cluster as one job whose name begins with "raftpay".
 # Each runbook_url is a path in the repository: set the external label raftpay_docs to the URL of your copy, with a
 # final slash. critical: payments have stopped, or a disaster would lose some. warning: act before the next failure.

@@ -77,7 +77,7 @@ def refund(order: str) -> Any:
 
 
 def handle(event: Any) -> None:
-    """The rule of docs/guides/receivers.md: right through retries, restores and reconciliation."""
+    """The rule of docs/develop/events.md: right through retries, restores and reconciliation."""
     if event["cursor"] in handled:
         return
     if event["kind"] == "ledger.rewound":

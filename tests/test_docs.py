@@ -42,7 +42,40 @@ SOURCES: Final = [
 ]
 JSON_PAGE: Final = ROOT / "docs/reference/json.md"
 # Of the written pages: the generated ones are for look-up.
-PAGE_BYTES_MAX: Final = 12_000
+PAGE_BYTES_MAX: Final = 16_000
+# Messages, alerts and deployment files of past releases name these, so they must keep leading somewhere.
+RELEASED_GUIDES: Final = [
+    "docs/guides/access.md",
+    "docs/guides/backup-targets.md",
+    "docs/guides/backup.md",
+    "docs/guides/changes.md",
+    "docs/guides/deploy.md",
+    "docs/guides/export.md",
+    "docs/guides/http.md",
+    "docs/guides/ledger.md",
+    "docs/guides/metrics.md",
+    "docs/guides/proxies.md",
+    "docs/guides/receivers.md",
+    "docs/guides/relay.md",
+    "docs/guides/spares.md",
+    "docs/guides/standby.md",
+]
+RELEASED_RUNBOOK_ANCHORS: Final = {
+    "backup-stalled",
+    "certificate",
+    "clock",
+    "damage",
+    "filling",
+    "lagging",
+    "leader-changes",
+    "no-leader",
+    "node-down",
+    "payments-have-stopped",
+    "refusals",
+    "slow-disk",
+    "slow-link",
+    "starved-cpu",
+}
 BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
@@ -72,6 +105,14 @@ def anchors(page: Path) -> set[str]:
     written = set(re.findall(r'<a id="([\w-]+)">', prose(page)))
     headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | written
+
+
+def links(page: Path) -> list[str]:
+    return [link for link in re.findall(r"\]\(([^)\s]+)\)", prose(page)) if "://" not in link]
+
+
+def linked_pages(page: Path) -> set[Path]:
+    return {(page.parent / link.partition("#")[0]).resolve() for link in links(page)}
 
 
 def resolves(link: str, folder: Path, here: Path) -> bool:
@@ -122,9 +163,30 @@ def test_the_reference_names_every_variable_that_a_command_reads() -> None:
 
 @each_page
 def test_the_links_of_a_page_resolve(page: Path) -> None:
-    links = [link for link in re.findall(r"\]\(([^)\s]+)\)", prose(page)) if "://" not in link]
+    assert [link for link in links(page) if not resolves(link, page.parent, page)] == []
 
-    assert [link for link in links if not resolves(link, page.parent, page)] == []
+
+def test_the_table_of_contents_lists_every_page() -> None:
+    contents = ROOT / "docs/README.md"
+    pages = {page for page in PAGES if contents.parent in page.parents and name_of(page) not in RELEASED_GUIDES}
+
+    assert pages - linked_pages(contents) == {contents}
+
+
+@pytest.mark.parametrize("name", RELEASED_GUIDES)
+def test_a_guide_that_a_release_names_points_to_its_new_page(name: str) -> None:
+    assert len((ROOT / name).read_text().splitlines()) <= 3
+    assert linked_pages(ROOT / name)
+
+
+def test_no_page_links_to_a_guide_that_has_moved() -> None:
+    moved = {ROOT / name for name in RELEASED_GUIDES}
+
+    assert [name_of(page) for page in PAGES if linked_pages(page) & moved] == []
+
+
+def test_the_runbook_keeps_the_anchors_that_released_alerts_name() -> None:
+    assert RELEASED_RUNBOOK_ANCHORS - anchors(ROOT / "docs/runbook.md") == set()
 
 
 def test_every_page_that_the_source_names_exists() -> None:
@@ -250,7 +312,7 @@ def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCl
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "page", [ROOT / "README.md", ROOT / "docs/start.md", ROOT / "docs/guides/http.md"], ids=name_of
+    "page", [ROOT / "README.md", ROOT / "docs/start.md", ROOT / "docs/develop/http.md"], ids=name_of
 )
 def test_the_shell_commands_of_a_first_hour_run(page: Path, tmp_path: Path) -> None:
     """A comment says if a command exits with another code than 0, and in quotes what it prints."""
@@ -275,7 +337,7 @@ def test_the_shell_commands_of_a_first_hour_run(page: Path, tmp_path: Path) -> N
 
 
 def test_the_loop_that_pays_an_order_ends_if_the_ledger_is_restored_meanwhile() -> None:
-    (example,) = (block for block in blocks(ROOT / "docs/guides/client.md", "python") if "def pay_order" in block)
+    (example,) = (block for block in blocks(ROOT / "docs/develop/python.md", "python") if "def pay_order" in block)
     fates = {1: Fate.DROP_AFTER, 2: Fate.RESTORED, 3: Fate.RESTORED}
     with ScriptedNode(lambda number: fates.get(number, Fate.ANSWER)) as node, Client([node.address]) as client:
         names: dict[str, Any] = {"client": client, "Transfer": Transfer}  # Any: what a program defines

@@ -20,7 +20,7 @@ from raftpay.storage.directory import DataDirectory
 from tests.history.histories import STORE, run
 from tests.replica.test_replay import CLUSTER, OPTIONS, write_snapshot
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/export.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/develop/sql.md"
 SIZES = WindowSizes(block_entries=5, segment_entries=20)
 BOOTSTRAP_ID = 7
 DAY = 86_400 * 10**9

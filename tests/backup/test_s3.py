@@ -241,7 +241,7 @@ def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, variable: st
 
 
 def test_the_printed_policy_lets_nodes_create_but_not_replace_or_delete() -> None:
-    page = Path(__file__).resolve().parents[2] / "docs/guides/backup-targets.md"
+    page = Path(__file__).resolve().parents[2] / "docs/operate/backups.md"
     (printed,) = re.findall(r"```json\n(.*?)```", page.read_text(), re.DOTALL)
 
     conditions = {

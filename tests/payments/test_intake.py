@@ -670,7 +670,7 @@ def test_of_two_versions_that_begin_at_once_one_is_second(office: Office) -> Non
 def test_the_commands_of_the_page_do_what_it_says(
     processes, office: Office, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "guides" / "pay.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "payment-files" / "pay.md").read_text()
     lines = [
         line for block in re.findall(r"^```\n(.*?)^```$", page, re.DOTALL | re.MULTILINE) for line in block.splitlines()
     ]

@@ -17,7 +17,7 @@ ENVIRONMENT: Final = {
     "RAFTPAY_HOLD_UPGRADE": "An earlier release, whose format a node keeps so that you can go back to it.",
     "RAFTPAY_PURE": "If set, a node runs the ledger in Python although compiled code is installed.",
     "NO_COLOR": "If set, a terminal gets no colours.",
-    "AWS_*": "Credentials, region, endpoint and `AWS_READ_TIMEOUT` for [backups in S3](../guides/backup-targets.md).",
+    "AWS_*": "Credentials, region, endpoint and `AWS_READ_TIMEOUT` for [backups in S3](../operate/backups.md#s3).",
 }
 
 
