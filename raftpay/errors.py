@@ -128,12 +128,12 @@ class LeadershipLostError(RaftError):
 class MembershipError(RaftError):
     """A membership change is impossible, or not possible now. Nothing was written; the message says what to do.
 
-    `is_passing` is True if the same change may succeed a moment later.
+    `is_transient` is True if the same change may succeed a moment later.
     """
 
-    def __init__(self, message: str, *, is_passing: bool = False) -> None:
+    def __init__(self, message: str, *, is_transient: bool = False) -> None:
         super().__init__(message)
-        self.is_passing = is_passing
+        self.is_transient = is_transient
 
 
 class ClockError(RaftError):

@@ -126,7 +126,7 @@ class ChangeStreamReader:
         if request.wait_s and request.after == self._end[0]:
             await asyncio.sleep(min(request.wait_s, self._end[1] - self._loop.time()))
         retry_state = RetryState(
-            Operations.changes.name, RetryKind.QUESTION, self._router, wants_leader=False, pinned=address
+            Operations.changes.name, RetryKind.QUERY, self._router, wants_leader=False, pinned=address
         )
         retry_state.is_local, retry_state.faster_method = request.read == "local", Operations.packed_changes.name
         retry_state.address = first = address or self._choose() or retry_state.address

@@ -296,7 +296,7 @@ class ClientCore:
         params = encode_params(operation, request)
         deadline_s = check_deadline(self._deadline(deadline_s))
         # Actions go to the leader, and so do ledger queries, unless their `read` mode lets any node answer.
-        wants_leader = operation.kind is RetryKind.ACT or (operation.is_about_books and read == "linearizable")
+        wants_leader = operation.kind is RetryKind.NOT_IDEMPOTENT or (operation.reads_ledger and read == "linearizable")
         if not wants_leader and address is None:
             session.discovery.refresh()
         retry_state = RetryState(
@@ -308,7 +308,7 @@ class ClientCore:
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
         # An action carries no id, so identify it by its method and parameters.
-        action_keys = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.ACT else []
+        action_keys = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.NOT_IDEMPOTENT else []
         if self._in_doubt.has_any(action_keys):
             retry_state.mark_in_doubt()
         try:

@@ -152,7 +152,7 @@ class NodeDiscovery:
             self._asking = self._loop.create_task(self._ask())
 
     async def _ask(self) -> None:
-        retry_state = RetryState(Operations.members.name, RetryKind.QUESTION, self._router, wants_leader=False)
+        retry_state = RetryState(Operations.members.name, RetryKind.QUERY, self._router, wants_leader=False)
         # If the refresh fails, keep using what is already known until the next refresh.
         with contextlib.suppress(ClientError, ProtocolError, TimeoutError):
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):

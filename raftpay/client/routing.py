@@ -249,7 +249,7 @@ class RetryState:
     def may_have_happened(self) -> bool:
         """Whether any attempt of this write has taken effect, may have, or still may. It is always false for a
         query."""
-        return self._kind is not RetryKind.QUESTION and (self._is_open or self._is_uncertain)
+        return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
 
     def method_for(self, node: Welcome) -> str:
         """Choose the method to send to this node. An older release, which reports no `standing`, lacks the
@@ -295,7 +295,7 @@ class RetryState:
         self._is_uncertain = True
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
-        if self._pinned is not None or self._kind is RetryKind.ACT:
+        if self._pinned is not None or self._kind is RetryKind.NOT_IDEMPOTENT:
             return self._give_up()
         return self._elsewhere()
 
@@ -313,7 +313,7 @@ class RetryState:
             self.router.accept_leader_hint(error.leader, by=self.address)
         if not _is_too_new(error):
             self._is_known = True
-        elif self._kind is RetryKind.QUESTION and not self.is_pinned and (self._is_known or not self._pauses):
+        elif self._kind is RetryKind.QUERY and not self.is_pinned and (self._is_known or not self._pauses):
             # During a rolling upgrade another node may support the query. Ask each once, and keep trying if one does.
             return self._elsewhere()
         if then is _NextStep.NEVER:
@@ -329,7 +329,7 @@ class RetryState:
                 if is_restored
                 else self._rejection(text, with_reason_and_field(error))
             )
-        if self._pinned is not None or (is_uncertain and self._kind is RetryKind.ACT):
+        if self._pinned is not None or (is_uncertain and self._kind is RetryKind.NOT_IDEMPOTENT):
             return self._give_up()
         if then is _NextStep.SAME_AGAIN:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
@@ -376,13 +376,13 @@ class RetryState:
         parts = (reason, self._problem and f"last from {self._problem}", self._skip_reason)
         text = "; ".join(part for part in parts if part)
         found = f"{self.method}: {text or 'stopped'} ({attempts})"
-        if self._kind is RetryKind.QUESTION:
+        if self._kind is RetryKind.QUERY:
             return GiveUp(NotCommitted(found, ASK_AGAIN))
         if not self.may_have_happened:
-            advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.ACT else SEND_AGAIN
+            advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.NOT_IDEMPOTENT else SEND_AGAIN
             return GiveUp(NotCommitted(found, advice))
         which = "But an earlier attempt" if self._was_refused else "It"
-        if self._kind is RetryKind.ACT:
+        if self._kind is RetryKind.NOT_IDEMPOTENT:
             where = OPERATIONS[self.method].look_at
             look = f"{which} may have happened, or may still: look at {where} before you send it again"
             return GiveUp(OutcomeUnknown(found, look))

@@ -32,7 +32,7 @@ from raftpay.log import log_line
 from raftpay.protocol.relays import ClusterLease
 from raftpay.replica.replica import Replica
 from raftpay.storage.background import pause
-from raftpay.storage.marker_files import _LEASED_TARGETS_NAME, forget_leased_target
+from raftpay.storage.marker_files import LEASED_TARGETS_NAME, forget_leased_target
 
 logger = logging.getLogger("raftpay.node")
 
@@ -225,7 +225,7 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
 
     what = (
         "cannot withdraw the lease from an earlier target. If it is gone for good, remove "
-        f"{_LEASED_TARGETS_NAME} from the data"
+        f"{LEASED_TARGETS_NAME} from the data"
     )
     worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
     return worker

@@ -51,10 +51,10 @@ class Takeover:
         await self._worker.stop()
 
     async def predecessor(self) -> Predecessor:
-        """Describe the cluster that `inherit` would close. Raises NotCommitted if the backup target does not answer."""
+        """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the backup target does not answer."""
         return (await self._survey())[1]
 
-    async def inherit(self, replaces: int | None) -> None:
+    async def claim_ledger(self, replaces: int | None) -> None:
         """Record this cluster as the old cluster's successor, and return once this ledger may be opened.
 
         `replaces` is the bootstrap id that the operator has named, if any. Raises NotCommitted if the old cluster has

@@ -57,8 +57,8 @@ class AccountPager:
             places = lookup.entry_places(entries) if entries else []
             while count := min(len(places), query.limit - len(rows), looked_at_max - looked_at):
                 for row in self._with_balances(account, number, places[:count]):
-                    side = "debit" if row.movement.debit == account else "credit"
-                    if query.direction in ("", side) and query.is_met_by(row.movement, ()):
+                    side = "debit" if row.ledger_row.debit == account else "credit"
+                    if query.direction in ("", side) and query.is_met_by(row.ledger_row, ()):
                         rows.append(row)
                 places, looked_at = places[count:], looked_at + count
             if places:
@@ -77,9 +77,9 @@ class AccountPager:
     def _with_balances(self, account: int, number: int, places: Sequence[int]) -> list[AccountRow]:
         balances = self._archive.lookup(number).tuples(places, BALANCES)
         rows: list[AccountRow] = []
-        for movement, both in zip(self._movements(number, places), balances, strict=True):
-            dp, d, cp, c = both[:4] if movement.debit == account else both[4:]
-            rows.append(AccountRow(movement, (dp, d, cp, c)))
+        for ledger_row, both in zip(self._movements(number, places), balances, strict=True):
+            dp, d, cp, c = both[:4] if ledger_row.debit == account else both[4:]
+            rows.append(AccountRow(ledger_row, (dp, d, cp, c)))
         return rows
 
 

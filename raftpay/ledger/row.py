@@ -380,5 +380,5 @@ class RowBlock(RowColumns):
         """Return the (pending, posted) amounts that the row at `offset` added to the balances of its two accounts."""
         return balance_change(self.flags[offset], self.amounts[offset], self.target_amounts[offset])
 
-    def movement(self, offset: int) -> LedgerRow:
+    def ledger_row(self, offset: int) -> LedgerRow:
         return self.at(offset, self.first + offset)

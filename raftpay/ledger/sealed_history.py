@@ -134,7 +134,7 @@ class RowQuery(Struct, frozen=True):
 class AccountRow(Struct, frozen=True, gc=False):
     """A row that touched an account, and the account's balances right after that row."""
 
-    movement: LedgerRow
+    ledger_row: LedgerRow
     balances: Balances
 
 
@@ -142,7 +142,7 @@ class BalancedRow(Struct, frozen=True, gc=False):
     """A row, and the balances of its debit and credit account right after it. For a note, the balances are
     undefined."""
 
-    movement: LedgerRow
+    ledger_row: LedgerRow
     debit: Balances
     credit: Balances
 

@@ -92,11 +92,11 @@ WriteReply: Final[type[tuple[int, int]]] = tuple[int, ResultNumber]
 class RetryKind(Enum):
     """Says whether a request can safely be sent again."""
 
-    QUESTION = "question"
+    QUERY = "question"
     """The request changes nothing, so it may be repeated freely."""
-    ONCE = "once"
+    IDEMPOTENT = "once"
     """The request is idempotent: its ids make it take effect at most once, however often it is sent."""
-    ACT = "act"
+    NOT_IDEMPOTENT = "act"
     """The request has no id and a repeat could undo a later action, so it is resent only if it had no effect."""
 
 
@@ -122,7 +122,7 @@ class Operation(Generic[RequestType, Reply]):
         self.name = name
 
     @property
-    def is_about_books(self) -> bool:
+    def reads_ledger(self) -> bool:
         """Return whether this is a query on the ledger, for which the caller chooses the read consistency."""
         return issubclass(self.request, ReadRequest)
 
@@ -137,7 +137,7 @@ class Operation(Generic[RequestType, Reply]):
 
 
 class Query(Operation[RequestType, Reply]):
-    kind = RetryKind.QUESTION
+    kind = RetryKind.QUERY
 
 
 class Scan(Query[RequestType, Reply]):
@@ -160,7 +160,7 @@ class Write(Operation[RequestType, Reply]):
         look_at: str | None,
     ) -> None:
         super().__init__(request, reply, role, sentence)
-        self.kind, self.look_at = RetryKind.ACT if look_at else RetryKind.ONCE, look_at or ""
+        self.kind, self.look_at = RetryKind.NOT_IDEMPOTENT if look_at else RetryKind.IDEMPOTENT, look_at or ""
 
 
 class Operations:

@@ -46,7 +46,7 @@ class Bootstrapper:
 
     # ---- the operator's request
 
-    def found(self, founders: Iterable[str]) -> bool:
+    def bootstrap(self, founders: Iterable[str]) -> bool:
         """Bootstrap the cluster with these initial members. Return False, and change nothing, if it exists already.
 
         Every initial member must be up with an empty directory, and no known node may have data. Only the first member
@@ -75,7 +75,7 @@ class Bootstrapper:
         if self.awaited:
             raise MembershipError(
                 f"{name} cannot reach {', '.join(self.awaited)}: all initial members must be up for a bootstrap",
-                is_passing=True,
+                is_transient=True,
             )
         members = initial_members(expected, hellos, self._options.clients, self._options.spares)
         older = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
@@ -85,7 +85,7 @@ class Bootstrapper:
         return True
 
     def _adopt_config(self, members: Members) -> None:
-        self._log.found(members)
+        self._log.bootstrap(members)
         self._on_members()
         for peer in self._membership.others:
             self.notify(peer)

@@ -186,7 +186,7 @@ class DivergenceDetector:
         self._reported: dict[int, dict[str, int]] = {}
         # The number of samples that it takes to cover the whole ledger once.
         self._turns = 1
-        self._doubt: DigestDispute | None = None
+        self._dispute: DigestDispute | None = None
         self._is_leader_in_doubt = False
 
     def record_sample(self, index: int, digest: int, turns: int = 1) -> None:
@@ -196,11 +196,11 @@ class DivergenceDetector:
 
     def to_followers(self) -> tuple[int, int, bool]:
         """Return the newest index and digest on which a majority agrees, and whether there is a dispute."""
-        return *next(reversed(self._majority.items()), (0, 0)), self._doubt is not None
+        return *next(reversed(self._majority.items()), (0, 0)), self._dispute is not None
 
     def from_leader(self, index: int, digest: int, is_in_doubt: bool) -> None:
         """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
-        self._doubt, self._is_leader_in_doubt = None, is_in_doubt
+        self._dispute, self._is_leader_in_doubt = None, is_in_doubt
         self._reported.clear()
         if index:
             _keep(self._majority, index, digest)
@@ -222,22 +222,22 @@ class DivergenceDetector:
 
     def note_replaced(self, peer: str) -> None:
         """Record that the peer has returned with a new disk, and so no longer has the state that it reported."""
-        if self._doubt is not None:
-            self._doubt.replaced.add(peer)
+        if self._dispute is not None:
+            self._dispute.replaced.add(peer)
 
     def _decide(self, index: int, digests: dict[str, int]) -> None:
-        doubt = self._doubt
+        dispute = self._dispute
         for digest in set(digests.values()):
             if self._is_majority([name for name, other in digests.items() if other == digest]):
                 _keep(self._majority, index, digest)
                 del self._reported[index]
-                if doubt is not None and index >= doubt.index:
-                    doubt.left -= 1
-                    self._doubt = doubt if doubt.left > 0 and index != doubt.index else None
+                if dispute is not None and index >= dispute.index:
+                    dispute.left -= 1
+                    self._dispute = dispute if dispute.left > 0 and index != dispute.index else None
                 return
-        if len(set(digests.values())) > 1 and (doubt is None or index > doubt.index):
-            since_s = now() if doubt is None else doubt.since_s
-            self._doubt = DigestDispute(index, sorted(digests), since_s, self._turns)
+        if len(set(digests.values())) > 1 and (dispute is None or index > dispute.index):
+            since_s = now() if dispute is None else dispute.since_s
+            self._dispute = DigestDispute(index, sorted(digests), since_s, self._turns)
 
     def _check(self) -> None:
         for index, digest in self._majority.items():
@@ -250,24 +250,24 @@ class DivergenceDetector:
     @property
     def may_have_diverged(self) -> bool:
         """Return whether digests differ and this node may be the wrong one, so that it should not take snapshots."""
-        return self._doubt is not None or self._is_leader_in_doubt
+        return self._dispute is not None or self._is_leader_in_doubt
 
     @property
     def has_last_disputed_copy(self) -> bool:
         """Return whether every other member in the digest dispute has lost its disk, leaving only this leader's
         state."""
-        return self._doubt is not None and set(self._doubt.names) <= {self._name, *self._doubt.replaced}
+        return self._dispute is not None and set(self._dispute.names) <= {self._name, *self._dispute.replaced}
 
     @property
-    def doubt(self) -> str:
+    def dispute(self) -> str:
         """Explain why this leader must refuse requests while digests differ without a majority. Otherwise return an
         empty string."""
-        doubt = self._doubt
-        if doubt is None or now() - doubt.since_s <= _DISPUTE_GRACE_S:
+        dispute = self._dispute
+        if dispute is None or now() - dispute.since_s <= _DISPUTE_GRACE_S:
             return ""
-        differing = ", ".join(doubt.names)
+        differing = ", ".join(dispute.names)
         return (
-            f"the ledgers of {differing} differ after entry {doubt.index}, and no majority agrees: start the members "
+            f"the ledgers of {differing} differ after entry {dispute.index}, and no majority agrees: start the members "
             f"that are down. If you cannot, restart {differing} to reload their ledgers from disk, except a node that "
             "has logged a corrupt snapshot or log"
         )
@@ -299,12 +299,12 @@ class CrossChecks:
         # The monotonic time of the last clock comparison, and the offset of the cluster's time that it found.
         self._compared: tuple[int, int] | None = None
         self.divergence = DivergenceDetector(options.name, self._is_majority)
-        self._doubt = ""
+        self._dispute = ""
 
     def to_followers(self) -> LeaderCrossCheck:
-        if self.divergence.doubt != self._doubt:
-            self._doubt = self.divergence.doubt
-            logger.critical("all requests blocked: %s", self._doubt or "no longer; the ledgers agree again")
+        if self.divergence.dispute != self._dispute:
+            self._dispute = self.divergence.dispute
+            logger.critical("all requests blocked: %s", self._dispute or "no longer; the ledgers agree again")
         try:
             time_ns = self.time_ns()
         except ClockError:

@@ -66,12 +66,12 @@ class Driver:
             await asyncio.to_thread(self._syncs.stop)
         self._stepped.set()
 
-    def act(self, act: Callable[..., None], *args: object) -> None:
+    def call(self, call: Callable[..., None], *args: object) -> None:
         """Call an engine method, and schedule a step if work remains. A fatal error in the call stops the node."""
         if self.failure.done():
             return
         try:
-            act(*args)
+            call(*args)
         except WireError:
             raise  # The transport closes the connection of the bad message.
         except Exception as error:  # noqa: BLE001  Stop the node, since asyncio would swallow an OSError.
@@ -139,7 +139,7 @@ class Driver:
     def _sync_done(self, job: SyncJob, error: StorageError | None) -> None:
         self._is_syncing = False
         if error is None:
-            self.act(self._synced, job)
+            self.call(self._synced, job)
         elif not self.failure.done():
             self.fail(error)
 

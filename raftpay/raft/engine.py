@@ -169,7 +169,7 @@ class Engine:
     @property
     def may_answer(self) -> bool:
         """Return whether this node may serve as leader: its state is current, and no ledger digests are disputed."""
-        return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.doubt
+        return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.dispute
 
     def match_index(self, peer: str) -> int | None:
         """Return how far a follower's log is known to match this leader's, or None if this node does not lead."""

@@ -184,7 +184,7 @@ class Handover:
         An empty member can be filled only by a leader with the correct ledger, and the two then form a majority.
         """
         engine = self._engine
-        if not engine.cross_checks.divergence.doubt:
+        if not engine.cross_checks.divergence.dispute:
             self._undisputed_s = now()
         elif now() - self._undisputed_s >= _DISPUTE_EVERY_S:
             # Do not wait for all entries to commit, because that may need the very members that are still empty.

@@ -113,10 +113,10 @@ class RaftLog:
         """Return the id of the cluster bootstrap that this log belongs to, or 0 while it is unknown."""
         return self._bootstrap_id
 
-    def found(self, members: Members) -> None:
+    def bootstrap(self, members: Members) -> None:
         """Durably record the cluster's first configuration, and the bootstrap id derived from it."""
         bootstrap_config = encode_members(members)
-        self.hard_state.found(bootstrap_config, bootstrap_id(bootstrap_config))
+        self.hard_state.bootstrap(bootstrap_config, bootstrap_id(bootstrap_config))
         self._bootstrap_id = self.hard_state.bootstrap_id
         self.configurations.append(BOOTSTRAP_INDEX, members)
 

@@ -105,7 +105,7 @@ class MemberChanges:
         if not self._state.is_ready:
             raise NotLeaderError(self._state.leader)
         if self.is_under_way:
-            raise MembershipError("another membership change is in progress; try again soon", is_passing=True)
+            raise MembershipError("another membership change is in progress; try again soon", is_transient=True)
         self._append(MEMBERS + encode_members(change(self._membership.members)), done)
 
     def _with(self, members: Members, name: str, new: Member) -> Members:

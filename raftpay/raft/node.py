@@ -144,7 +144,7 @@ class RaftNode:
         self.health.on_second.append(self._handover.step_aside_if_sick)
 
     def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:
-        parts.background.guard = lambda act, *args: self._driver.act(act, *args)
+        parts.background.guard = lambda call, *args: self._driver.call(call, *args)
         return Snapshotter(
             parts,
             self.files,
@@ -158,10 +158,10 @@ class RaftNode:
             hello=lambda peer: self._engine.hello(peer),
             hello_received=self._hello_received,
             received=self._received,
-            receiving=lambda peer: self._driver.act(self._engine.receiving, peer),
+            receiving=lambda peer: self._driver.call(self._engine.receiving, peer),
             connected=self._connected,
-            disconnected=lambda peer: self._driver.act(self._engine.disconnected, peer),
-            hung_up=lambda peer: self._driver.act(self._engine.peer_hung_up, peer),
+            disconnected=lambda peer: self._driver.call(self._engine.disconnected, peer),
+            hung_up=lambda peer: self._driver.call(self._engine.peer_hung_up, peer),
         )
 
     # ---- start and stop ---------------------------------------------------------------------------------------------
@@ -372,18 +372,18 @@ class RaftNode:
             self._driver.fail(error)
             done(None, LeadershipLostError(f"this node stopped: {error}"))
 
-    def found(self, founders: Iterable[str]) -> bool:
+    def bootstrap(self, founders: Iterable[str]) -> bool:
         """Bootstrap the cluster at an operator's request. Return False if it exists already. See `Bootstrapper`."""
         if self.failure.done():
             raise NotLeaderError(None)
-        return self._engine.bootstrapper.found(founders)
+        return self._engine.bootstrapper.bootstrap(founders)
 
     @property
     def waits_for(self) -> str:
         """Tell the operator what keeps this node from taking part, such as a peer's refusal. "" means nothing."""
         why, refusal = self._engine.bootstrapper.waits_for, self._transport.refusal()
         mismatch = version_problem(refusal)
-        return (mismatch or refusal or why) if why else (self.cross_checks.divergence.doubt or mismatch)
+        return (mismatch or refusal or why) if why else (self.cross_checks.divergence.dispute or mismatch)
 
     @property
     def bootstrap_id(self) -> int:
@@ -458,7 +458,7 @@ class RaftNode:
     def pause_applying(self) -> Callable[[], None]:
         """Stop applying entries until the returned function is called, for example during a disk read."""
         self._engine.applier.is_paused = True
-        return lambda: self._driver.act(self._engine.applier.resume)
+        return lambda: self._driver.call(self._engine.applier.resume)
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
         """Send overdue heartbeats. Call this during work that blocks the event loop, to prevent an election."""
@@ -500,21 +500,21 @@ class RaftNode:
 
     def _hello_received(self, hello: Hello) -> None:
         self.files.reconnected(hello.sender)
-        self._driver.act(self._engine.hello_received, hello)
+        self._driver.call(self._engine.hello_received, hello)
 
     def _connected(self, peer: str) -> None:
-        self._driver.act(self._engine.connected, peer)
-        self._driver.act(self.files.reconnected, peer)
+        self._driver.call(self._engine.connected, peer)
+        self._driver.call(self.files.reconnected, peer)
 
     def _received(self, peer: str, message: Message) -> None:
         if isinstance(message, FILE_MESSAGES):
-            self._driver.act(self.files.received, peer, message)
+            self._driver.call(self.files.received, peer, message)
         elif isinstance(message, (Ping, Pong)):
-            self._driver.act(self.health.received, peer, message)
+            self._driver.call(self.health.received, peer, message)
         else:
             if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
                 self.health.round_trips[peer].add(now() - message.sent_us / 1e6)
-            self._driver.act(self._engine.receive, peer, message)
+            self._driver.call(self._engine.receive, peer, message)
 
     def _leads_in(self, term: int) -> bool:
         return self._engine.role == raft_engine.LEADER and self._engine.term == term

@@ -349,7 +349,7 @@ class Scrubber:
         try:
             async with self._lock:
                 for item in items_named(self._parts, name):
-                    await self._look_at(item)
+                    await self._check(item)
         except StorageError as error:
             self._raft.fail(error)
 
@@ -369,7 +369,7 @@ class Scrubber:
         begun, found = background.read_bytes, report.found
         for item in items_of(self._parts):
             async with self._lock:
-                await self._look_at(item)
+                await self._check(item)
             self._settle()
         report.passes += 1
         report.last_pass_bytes = background.read_bytes - begun
@@ -383,7 +383,7 @@ class Scrubber:
             not_repaired=len(self._left),
         )
 
-    async def _look_at(self, item: ScrubItem) -> None:
+    async def _check(self, item: ScrubItem) -> None:
         if not item.is_current() or await self._read(item) is None:
             self._note_intact(item)
             return

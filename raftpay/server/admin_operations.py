@@ -209,7 +209,7 @@ class AdminOperations:
                 "a standby starts from a backup, not empty: fill its data directories with `raftpay restore`"
             )
         try:
-            is_new = self._raft.found(request.founders)
+            is_new = self._raft.bootstrap(request.founders)
         except (MembershipError, DiskFullError) as error:
             self._refusals.refuse(call, error)
         else:

@@ -151,7 +151,7 @@ class RefusalSender:
             case ProtocolError():
                 call.refuse(INVALID, str(error))
             case MembershipError():
-                call.refuse(UNAVAILABLE if error.is_passing else INVALID, str(error))
+                call.refuse(UNAVAILABLE if error.is_transient else INVALID, str(error))
             case _:
                 raise error
 

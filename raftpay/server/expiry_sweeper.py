@@ -40,7 +40,7 @@ class ExpirySweeper:
         """Sweep or set the timer, if this node leads and has no command in flight that would expire holds anyway."""
         if self._is_closed or self._proposer.in_flight:
             return
-        is_disputed = bool(self._raft.cross_checks.divergence.doubt)
+        is_disputed = bool(self._raft.cross_checks.divergence.dispute)
         next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else _IDLE_INTERVAL_NS)
         due_ns = min(self._ledger.next_expiry or next_sample, next_sample)
         if self._timer is not None and self._due_ns <= due_ns:

@@ -237,7 +237,7 @@ class HealthPort:
             status,
             is_current=raft.is_ready if raft.role == "leader" else has_all_due,
             is_leader_refusing=bool(
-                status.refusal or raft.cross_checks.divergence.doubt or (leader and leader.is_refusing)
+                status.refusal or raft.cross_checks.divergence.dispute or (leader and leader.is_refusing)
             ),
         )
         self._due_index = raft.leader_commit_index

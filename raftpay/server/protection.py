@@ -48,9 +48,9 @@ class FencePort(Protocol):
 
 class TakeoverPort(Protocol):
     async def predecessor(self) -> Predecessor:
-        """Describe the cluster that `inherit` would replace. Raises NotCommitted."""
+        """Describe the cluster that `claim_ledger` would replace. Raises NotCommitted."""
 
-    async def inherit(self, replaces: int | None) -> None:
+    async def claim_ledger(self, replaces: int | None) -> None:
         """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected or OutcomeUnknown."""
 
 

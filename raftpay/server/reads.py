@@ -183,7 +183,7 @@ class LinearizableReads:
         # write acknowledged before `_confirmed_s`.
         self._begun_s = self._confirmed_s = float("-inf")
         # The scheduler runs reads whose barrier is confirmed. Entries applied meanwhile only make answers newer.
-        self._due = QueryScheduler(refusals.name, run_job)
+        self._scheduler = QueryScheduler(refusals.name, run_job)
         # This counts read barriers. Compared with the number of reads, it shows how well reads share them.
         self.round_count = 0
 
@@ -202,16 +202,16 @@ class LinearizableReads:
         """
         if self._has_room(call):
             self._waiting.append((call, steps, is_heavy))
-            self._due.update_counts(call, 1)
+            self._scheduler.update_counts(call, 1)
             if self._round is None:
                 self._start_round()
-                if ahead is not None and not self._due.count:
-                    self._due.add(call, ahead)
+                if ahead is not None and not self._scheduler.count:
+                    self._scheduler.add(call, ahead)
 
     def submit_local(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
         """Run `steps` to answer the call from this node's current state, which may be stale."""
         if self._has_room(call):
-            self._due.add(call, steps, is_heavy=is_heavy)
+            self._scheduler.add(call, steps, is_heavy=is_heavy)
 
     def submit_recent(
         self, call: Call, steps: Iterator[DiskJob | None], *, age_max_s: float, is_heavy: bool = False
@@ -227,7 +227,7 @@ class LinearizableReads:
             self._start_round()
 
     def _has_room(self, call: Call) -> bool:
-        name, counts, sizes = call.caller.name, self._due.counts, self._due.sizes
+        name, counts, sizes = call.caller.name, self._scheduler.counts, self._scheduler.sizes
         # A connection with no other request in flight gets twice the limit, so that a flood cannot lock it out.
         if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):
             call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
@@ -243,12 +243,12 @@ class LinearizableReads:
         for call, _, _ in self._waiting:
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._waiting.clear()
-        self._due.close()
+        self._scheduler.close()
 
     def _start_round(self) -> None:
         self._served, self._waiting = self._waiting, []
         for call, _, _ in self._served:
-            self._due.update_counts(call, -1)
+            self._scheduler.update_counts(call, -1)
         self.round_count += 1
         self._begun_s = self._now_s()
         self._round = asyncio.create_task(self._confirm(), name="read barrier")
@@ -266,7 +266,7 @@ class LinearizableReads:
             case None:
                 self._confirmed_s = self._begun_s
                 for call, steps, is_heavy in served:
-                    self._due.add(call, steps, is_heavy=is_heavy)
+                    self._scheduler.add(call, steps, is_heavy=is_heavy)
             case RaftError():
                 # A read changes nothing, so its outcome is never unknown: the client simply asks another node.
                 for call, _, _ in served:

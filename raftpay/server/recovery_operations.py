@@ -161,7 +161,7 @@ class EpochOperations:
         if (inheriting := self._pending_takeover()) is None:
             self._open(call)
         else:
-            self._start_task(call, inheriting.inherit(request.replaces), lambda _: self._open(call))
+            self._start_task(call, inheriting.claim_ledger(request.replaces), lambda _: self._open(call))
 
     def _pending_takeover(self) -> TakeoverPort | None:
         """Return the object that fences the previous cluster, or None if opening this ledger replaces no cluster."""

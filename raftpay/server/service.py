@@ -140,7 +140,7 @@ class Service:
             call.refuse(code, f"{caller.name} {role if caller.operations else ACCESS_REVOKED}")
             return
         try:
-            if operation.kind is not RetryKind.QUESTION and entry.is_guarded:
+            if operation.kind is not RetryKind.QUERY and entry.is_guarded:
                 self.group_commit.check_writable()
                 if call.connection.lineage not in (None, self._machine.epoch.lineage):
                     call.refuse(RESTORED, self._loss_message(call.connection.lineage))

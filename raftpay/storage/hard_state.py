@@ -115,7 +115,7 @@ class HardStateFile:
         assert term > self.term or self.voted_for in (None, voted_for), (term, self.voted_for, voted_for)
         self._replace(msgspec.structs.replace(self._body, term=term, voted_for=voted_for))
 
-    def found(self, bootstrap_config: bytes, bootstrap_id: int) -> None:
+    def bootstrap(self, bootstrap_config: bytes, bootstrap_id: int) -> None:
         """Durably save the cluster's first configuration and its bootstrap id. Raises like `save`."""
         assert not self.bootstrap_config, "a cluster is bootstrapped once"
         assert self.bootstrap_id in (0, bootstrap_id), "a directory belongs to one bootstrap"

@@ -549,7 +549,7 @@ class Journal:
             self._disk.fsync_folder("journal")
         start, stop = segment.offset_of(index), segment.end
         self._superblock.store_durably(
-            cut_segment=segment.number, cut_offset=start, synced_index=min(self.synced_index, index - 1)
+            truncate_segment=segment.number, truncate_offset=start, synced_index=min(self.synced_index, index - 1)
         )
         self._allocator.cancel()
         place = self._segments.index(segment) + 1
@@ -560,7 +560,7 @@ class Journal:
             each.is_linked = True
         erase(segment.file, start, stop)
         segment.file.fdatasync()
-        self._superblock.store_durably(cut_segment=0, cut_offset=0)
+        self._superblock.store_durably(truncate_segment=0, truncate_offset=0)
 
     def _remove(self, segments: list[JournalSegment]) -> None:
         for segment in segments:

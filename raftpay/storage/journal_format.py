@@ -204,8 +204,8 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     salt: int  # This random number seeds the crcs of all records.
     first_segment: int  # Segments with lower numbers have been compacted away.
     synced_index: int  # All entries up to this index were synced. It may lag, but is never too high.
-    cut_segment: int  # The segment in which a truncation may be incomplete, or 0 if there is none.
-    cut_offset: int  # That truncation removes everything from this offset on, and all later segments.
+    truncate_segment: int  # The segment in which a truncation may be incomplete, or 0 if there is none.
+    truncate_offset: int  # That truncation removes everything from this offset on, and all later segments.
     committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
 
     def encode(self) -> bytes:
@@ -217,8 +217,8 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
             self.salt,
             self.first_segment,
             self.synced_index,
-            self.cut_segment,
-            self.cut_offset,
+            self.truncate_segment,
+            self.truncate_offset,
         )
         body += _U32.pack(crc32c(body))
         # This field has its own crc, because the slots of earlier releases end before it.

@@ -118,13 +118,13 @@ class _Scan:
 
     def finish_truncation(self) -> None:
         """Repeat a truncation that the superblock records as incomplete."""
-        if self.superblock.now.cut_segment:
+        if self.superblock.now.truncate_segment:
             self.erase_truncated()
             self.recovery.finished_truncation = True
 
     def erase_truncated(self) -> None:
         """Durably erase the data that the superblock records as truncated, and then clear that record."""
-        number, offset = self.superblock.now.cut_segment, self.superblock.now.cut_offset
+        number, offset = self.superblock.now.truncate_segment, self.superblock.now.truncate_offset
         if number not in self.numbers():
             raise CorruptionError(
                 f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it. {REBUILD_ADVICE}"
@@ -134,7 +134,7 @@ class _Scan:
         erase(file, offset, file.size())
         file.fdatasync()
         file.close()
-        self.superblock.store_durably(cut_segment=0, cut_offset=0)
+        self.superblock.store_durably(truncate_segment=0, truncate_offset=0)
 
     def remove(self, numbers: list[int]) -> None:
         for number in numbers:
@@ -249,7 +249,7 @@ class _Scan:
             last = self.segments[-1]
             # Record the truncation first, because a half-erased record would look corrupt after another power failure.
             self.disk.fsync_folder("journal")
-            self.superblock.store_durably(cut_segment=last.number, cut_offset=last.end)
+            self.superblock.store_durably(truncate_segment=last.number, truncate_offset=last.end)
             self.erase_truncated()
 
     def write_again(self) -> None:

@@ -114,7 +114,7 @@ def standby_key_path(disk: RealDisk) -> Path | None:
     return disk.root / _STANDBY_KEY_NAME if disk.exists(_STANDBY_KEY_NAME) else None
 
 
-_LEASED_TARGETS_NAME: Final = "leased-targets"
+LEASED_TARGETS_NAME: Final = "leased-targets"
 
 
 def record_leased_target(disk: Disk, url: str) -> list[str]:
@@ -131,8 +131,8 @@ def forget_leased_target(disk: Disk, url: str) -> None:
 
 def _read_leased_targets(disk: Disk) -> list[str]:
     return (
-        read_whole(disk, _LEASED_TARGETS_NAME).decode(errors="replace").splitlines()
-        if disk.exists(_LEASED_TARGETS_NAME)
+        read_whole(disk, LEASED_TARGETS_NAME).decode(errors="replace").splitlines()
+        if disk.exists(LEASED_TARGETS_NAME)
         else []
     )
 
@@ -140,4 +140,4 @@ def _read_leased_targets(disk: Disk) -> list[str]:
 def _write_leased_targets(disk: Disk, urls: list[str]) -> None:
     # A node must be able to start on a full disk, and the other nodes have this list too.
     with suppress(DiskFullError):
-        run_steps(write_file(disk, _LEASED_TARGETS_NAME, ["".join(f"{url}\n" for url in urls).encode()]))
+        run_steps(write_file(disk, LEASED_TARGETS_NAME, ["".join(f"{url}\n" for url in urls).encode()]))

@@ -98,7 +98,7 @@ def test_each_transfer_is_posted_to_both_accounts_with_the_balances_after_it(sea
     )
 
     expected = [
-        (ids[number], row.movement.row, "debit" if row.movement.debit == number else "credit", *row.balances)
+        (ids[number], row.ledger_row.row, "debit" if row.ledger_row.debit == number else "credit", *row.balances)
         for number, rows in sealed.plain.histories.items()
         for row in rows
     ]
@@ -271,7 +271,7 @@ def test_the_command_prints_a_table_or_json_and_says_how_far_it_reaches(sealed: 
     as_json = raftpay("sql", query, "--data", str(sealed.path), "--json")
     sooner = raftpay("sql", query, "--data", str(sealed.path), "--sealed")
 
-    total = sum(movement.amount for movement in sealed.plain.movements)
+    total = sum(ledger_row.amount for ledger_row in sealed.plain.movements)
     assert shown.exit_code == 0
     assert str(total) in shown.stdout
     assert "3 segments, the first 90 rows" in shown.stderr
@@ -295,9 +295,9 @@ def test_the_command_ends_with_2_for_a_bad_question_and_names_what_is_no_data_di
 def test_a_question_that_takes_too_long_can_be_interrupted(sealed: Sealed) -> None:
     query = "SELECT count(*) FROM range(100000000) a, range(100000000) b WHERE hash(a.range, b.range) = 3"
     script = (
-        "import os, signal, sys, threading; from pathlib import Path; from raftpay.analytics.sql import ask\n"
+        "import os, signal, sys, threading; from pathlib import Path; from raftpay.analytics.sql import run_sql\n"
         "threading.Timer(1, os.kill, (os.getpid(), signal.SIGINT)).start()\n"
-        "ask(Path(sys.argv[1]), [], sys.argv[2])"
+        "run_sql(Path(sys.argv[1]), [], sys.argv[2])"
     )
 
     # To its end it would take years.

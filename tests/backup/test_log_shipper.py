@@ -210,7 +210,7 @@ def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluste
             away.rename(target)
 
             await until(lambda: backups.states() and backups.history("test").end > rotten)
-            await until(lambda: chosen.replica.journal.is_whole(rotten))
+            await until(lambda: chosen.replica.journal.is_intact(rotten))
 
     run_scenario(scenario)
 

@@ -330,10 +330,10 @@ def test_a_full_pipe_is_waited_for_though_somebody_made_it_non_blocking(processe
 def test_no_number_of_a_table_is_cut_off_however_narrow_the_terminal(processes, width: int) -> None:
     amounts = ["9223372036854775807", "-92233720368547758.07", "1,234,567"]
     program = (
-        "from raftpay_cli.output import emit, facts, table\n"
+        "from raftpay_cli.output import emit, key_value_table, table\n"
         "shown = table('account', 'balance', 'pending', 'lines', right=['balance', 'pending'])\n"
         f"shown.add_row('users:somebody:with:a:long:name', *{amounts})\n"
-        f"emit(None, is_json=False, table=lambda: [shown, facts([('balance', '{amounts[1]} EUR')])])\n"
+        f"emit(None, is_json=False, table=lambda: [shown, key_value_table([('balance', '{amounts[1]} EUR')])])\n"
     )
     terminal, inside = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": str(width)}

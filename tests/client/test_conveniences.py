@@ -136,7 +136,8 @@ APPLICATION_TESTS = """
 import sys
 
 def test_the_plugin_has_loaded_nothing_else():
-    assert {name for name in sys.modules if name.startswith("raftpay")} == {"raftpay", "raftpay.pytest_plugin"}
+    loaded = {name for name in sys.modules if name.startswith("raftpay")}
+    assert loaded == {"raftpay", "raftpay.former_paths", "raftpay.pytest_plugin"}
 
 def test_an_account_is_opened(raftpay_client):
     from raftpay import Account

@@ -258,7 +258,7 @@ def wait_until(is_so: Callable[[], bool]) -> None:
 @contextmanager
 def serving(folder: Path, node: str, arguments: list[str], files: tuple[int, ...] = ()) -> Iterator[subprocess.Popen]:
     """Run a server of the application, and check that it stops cleanly."""
-    (folder / "lab/drills/system/shop.py").write_text(APPLICATION)
+    (folder / "shop.py").write_text(APPLICATION)
     environment = {**os.environ, "NODE": node, "HOME": str(folder), "XDG_RUNTIME_DIR": str(folder)}
     with (folder / "log").open("w") as log:
         server = subprocess.Popen(

@@ -24,10 +24,10 @@ trial_number: Annotated[int, Column("trial_numbers", INT64, since={COMMAND_VERSI
 def copy_with_new_fields(folder: Path) -> None:
     """The package, with two more fields in LedgerRow and no other change."""
     shutil.copytree(Path(raftpay.__file__).parent, folder / "raftpay")
-    row = folder / "raftpay" / "ledger" / "ledger/row.py"
+    row = folder / "raftpay" / "ledger" / "row.py"
     tree = ast.parse(row.read_text())
-    (movement,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "LedgerRow")
-    movement.body += ast.parse(NEW_FIELDS).body
+    (ledger_row,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "LedgerRow")
+    ledger_row.body += ast.parse(NEW_FIELDS).body
     row.write_text(ast.unparse(tree))
     shutil.copy(next_release.__file__, folder)
 

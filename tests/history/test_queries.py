@@ -72,7 +72,7 @@ class SideBySide:
 
     def query(self, *, of_account: bool) -> RowQuery:
         dice, end = self.dice, len(self.plain.movements)
-        times = [movement.timestamp for movement in self.plain.movements] or [0]
+        times = [ledger_row.timestamp for ledger_row in self.plain.movements] or [0]
         first, last = sorted((dice.randint(0, end), dice.randint(0, end)))
         return RowQuery(
             dice.choice((0, first)),
@@ -239,7 +239,7 @@ def test_rows_before_a_time_are_counted_over_all_segments() -> None:
         segment = pair.maker.segment(rows, failed=1)
         run(pair.archive.seal(segment))
         pair.plain.seal(segment)
-    times = [movement.timestamp for movement in pair.plain.movements]
+    times = [ledger_row.timestamp for ledger_row in pair.plain.movements]
 
     for time in (0, times[0], times[0] + 1, times[30], times[31], times[50], times[-1], times[-1] + 1):
         assert run_slices(pair.files.end_before(time)) == run_slices(pair.plain.end_before(time))

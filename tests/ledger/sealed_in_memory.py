@@ -58,12 +58,12 @@ class SealedInMemory:
             self.first + len(self.failed),
         )
         assert_balances(segment.opening, self.balances)
-        for movement in movements(segment):
-            self.movements.append(movement)
-            if movement.id:
-                assert movement.id not in self.by_id
-                self.by_id[movement.id] = movement
-            self._note(movement)
+        for ledger_row in movements(segment):
+            self.movements.append(ledger_row)
+            if ledger_row.id:
+                assert ledger_row.id not in self.by_id
+                self.by_id[ledger_row.id] = ledger_row
+            self._note(ledger_row)
         for transfer_id, refusal in zip(segment.failed, segment.refusals, strict=True):
             self.by_id[transfer_id] = FailedId(self.first + len(self.failed), refusal)
             self.failed.append(transfer_id)
@@ -72,17 +72,17 @@ class SealedInMemory:
         assert_balances(segment.closing, self.balances)
         self.segments += 1
 
-    def _note(self, movement: LedgerRow) -> None:
-        if movement.flags == NOTE:
+    def _note(self, ledger_row: LedgerRow) -> None:
+        if ledger_row.flags == NOTE:
             return
-        reserved = movement.target_amount if movement.flags & (POST | VOID | EXPIRY) else 0
-        pending, posted = balance_change(movement.flags, movement.amount, reserved)
-        for account, place in ((movement.debit, 0), (movement.credit, 2)):
+        reserved = ledger_row.target_amount if ledger_row.flags & (POST | VOID | EXPIRY) else 0
+        pending, posted = balance_change(ledger_row.flags, ledger_row.amount, reserved)
+        for account, place in ((ledger_row.debit, 0), (ledger_row.credit, 2)):
             balances = list(self.balances.get(account, (0, 0, 0, 0)))
             balances[place] += pending
             balances[place + 1] += posted
             after = self.balances[account] = (balances[0], balances[1], balances[2], balances[3])
-            self.histories.setdefault(account, []).append(AccountRow(movement, after))
+            self.histories.setdefault(account, []).append(AccountRow(ledger_row, after))
 
     # What the ledger asks.
 
@@ -107,7 +107,7 @@ class SealedInMemory:
 
     def end_before(self, time: int) -> Slices[int]:
         yield
-        return self.first + sum(movement.timestamp < time for movement in self.movements)
+        return self.first + sum(ledger_row.timestamp < time for ledger_row in self.movements)
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
         yield
@@ -115,7 +115,7 @@ class SealedInMemory:
         assert all(map(eq, currencies, self.account_currencies))
         assert self.first <= query.first
         span = self.movements[query.first - self.first : query.last - self.first]
-        found = [movement for movement in ordered(span, query) if self._is_wanted(movement, query)]
+        found = [ledger_row for ledger_row in ordered(span, query) if self._is_wanted(ledger_row, query)]
         return found[: query.limit]
 
     def moves(self, first, last):
@@ -126,8 +126,8 @@ class SealedInMemory:
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         yield
 
-        def after(account: int, movement: LedgerRow) -> Balances:
-            past = [row.balances for row in self.histories.get(account, []) if row.movement.row <= movement.row]
+        def after(account: int, ledger_row: LedgerRow) -> Balances:
+            past = [row.balances for row in self.histories.get(account, []) if row.ledger_row.row <= ledger_row.row]
             return past[-1] if past else (0, 0, 0, 0)
 
         span = self.movements[first - self.first : last - self.first]
@@ -136,36 +136,36 @@ class SealedInMemory:
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         yield
-        span = [row for row in self.histories.get(account, []) if query.first <= row.movement.row < query.last]
+        span = [row for row in self.histories.get(account, []) if query.first <= row.ledger_row.row < query.last]
         walk = ordered(span, query)
         rows: list[AccountRow] = []
         looked_at = 0
         while looked_at < min(len(walk), looked_at_max) and len(rows) < query.limit:
             row = walk[looked_at]
             looked_at += 1
-            side = {"debit": row.movement.debit, "credit": row.movement.credit}.get(query.direction, account)
-            if side == account and self._is_wanted(row.movement, query):
+            side = {"debit": row.ledger_row.debit, "credit": row.ledger_row.credit}.get(query.direction, account)
+            if side == account and self._is_wanted(row.ledger_row, query):
                 rows.append(row)
         rest = walk[looked_at:]
-        return AccountRows(rows, looked_at, rest[0].movement.row if rest else None)
+        return AccountRows(rows, looked_at, rest[0].ledger_row.row if rest else None)
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
         yield
         past = [
-            row for row in self.histories.get(account, []) if row.movement.row < last and row.movement.timestamp <= time
+            row for row in self.histories.get(account, []) if row.ledger_row.row < last and row.ledger_row.timestamp <= time
         ]
         return past[-1] if past else None
 
-    def _is_wanted(self, movement: LedgerRow, query: RowQuery) -> bool:
+    def _is_wanted(self, ledger_row: LedgerRow, query: RowQuery) -> bool:
         return (
-            movement.flags not in (EXPIRY, NOTE)
-            and (query.metadata is None or query.metadata in json.loads(movement.metadata or "{}").items())
-            and (query.value_key is None or query.value_key.is_of(movement))
-            and (query.target is None or (movement.flags & TARGETED and movement.link == query.target))
-            and query.code in (None, movement.code)
-            and query.reference in (None, movement.reference)
-            and query.currency in (None, self.account_currencies[movement.debit])
-            and query.time_from <= movement.timestamp <= query.time_to
+            ledger_row.flags not in (EXPIRY, NOTE)
+            and (query.metadata is None or query.metadata in json.loads(ledger_row.metadata or "{}").items())
+            and (query.value_key is None or query.value_key.is_of(ledger_row))
+            and (query.target is None or (ledger_row.flags & TARGETED and ledger_row.link == query.target))
+            and query.code in (None, ledger_row.code)
+            and query.reference in (None, ledger_row.reference)
+            and query.currency in (None, self.account_currencies[ledger_row.debit])
+            and query.time_from <= ledger_row.timestamp <= query.time_to
         )
 
 

@@ -102,8 +102,8 @@ def test_a_segment_has_the_rows_accounts_and_balances_of_its_time_also_after_the
 
     rows = segment.rows()
 
-    transfers = [movement for movement in movements(rows) if movement.id]
-    shown = pair.keeping.lookup_transfers([movement.id for movement in transfers])
+    transfers = [ledger_row for ledger_row in movements(rows) if ledger_row.id]
+    shown = pair.keeping.lookup_transfers([ledger_row.id for ledger_row in transfers])
     assert [(m.timestamp, m.amount, m.code, m.flags, m.reference, m.target_id, m.timeout_s) for m in transfers] == [
         (r.timestamp, r.amount, r.code, r.flags, r.reference, r.target_id, r.timeout_s) for r in shown if r
     ]

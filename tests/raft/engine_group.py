@@ -176,7 +176,7 @@ class Lab:
         if name in self.unfounded:
             self.unfounded.remove(name)
             bootstrap_config = encode_members(self.bootstrap_config)
-            hard_state.found(bootstrap_config, bootstrap_id(bootstrap_config))
+            hard_state.bootstrap(bootstrap_config, bootstrap_id(bootstrap_config))
         known = dict.fromkeys(self.names, "127.0.0.1:1")
         options = RaftOptions(
             name,
@@ -274,9 +274,9 @@ class Lab:
         self.connect_all()
         return member
 
-    def found(self) -> bool:
+    def bootstrap(self) -> bool:
         """As an operator does."""
-        return self.members["n1"].engine.bootstrapper.found(self._founders)
+        return self.members["n1"].engine.bootstrapper.bootstrap(self._founders)
 
     def leader(self) -> str | None:
         leading = [member for member in self.members.values() if member.engine.role == LEADER]

@@ -40,7 +40,7 @@ def test_empty_directories_found_nothing_by_themselves(new: Lab) -> None:
 
 
 def test_an_operator_founds_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
-    assert new.found()
+    assert new.bootstrap()
     new.settle()
 
     assert [voters(new, name) for name in new.names] == [["n1", "n2", "n3"]] * 3
@@ -51,15 +51,15 @@ def test_an_operator_founds_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
 
 def test_an_act_that_is_repeated_changes_nothing(new: Lab) -> None:
     """The answer to the first may have been lost."""
-    new.found()
+    new.bootstrap()
     first = engine(new, "n1").log.bootstrap_id
 
-    assert not new.found()
+    assert not new.bootstrap()
     new.settle()
     new.elect("n1")
     new.propose(b"money")
     new.run_s(0.5)
-    assert not new.found()
+    assert not new.bootstrap()
 
     assert {engine(new, name).log.bootstrap_id for name in new.names} == {first}
 
@@ -68,9 +68,9 @@ def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
     new.kill("n3")
 
     with pytest.raises(MembershipError, match="n1 cannot reach n3: all initial members must be up") as refused:
-        new.found()
+        new.bootstrap()
 
-    assert refused.value.is_passing
+    assert refused.value.is_transient
     assert "not reached yet: n3" in engine(new, "n1").bootstrapper.waits_for
 
 
@@ -89,11 +89,11 @@ def test_an_act_that_two_nodes_could_understand_differently_is_refused(
     new: Lab, name: str, founders: list[str], reason: str
 ) -> None:
     with pytest.raises(MembershipError, match=reason):
-        engine(new, name).bootstrapper.found(founders)
+        engine(new, name).bootstrapper.bootstrap(founders)
 
 
 def test_a_foundation_reaches_a_founder_that_was_away_when_it_was_told(new: Lab) -> None:
-    new.found()
+    new.bootstrap()
     new.kill("n3")
     new.settle()
     new.start("n3")
@@ -106,7 +106,7 @@ def test_a_foundation_reaches_a_founder_that_was_away_when_it_was_told(new: Lab)
 
 
 def test_a_founder_that_gets_entries_before_it_is_told_of_the_foundation_becomes_a_voter(new: Lab) -> None:
-    new.found()
+    new.bootstrap()
     new.kill("n3")
     new.start("n3")
     new.greet_again()
@@ -130,7 +130,7 @@ def test_a_founder_that_gets_entries_before_it_is_told_of_the_foundation_becomes
 
 
 def test_a_foundation_survives_the_restart_of_all(new: Lab) -> None:
-    new.found()
+    new.bootstrap()
     new.settle()
     for name in new.names:
         new.kill(name, power_loss=True)
@@ -160,14 +160,14 @@ def test_a_majority_with_empty_disks_does_not_begin_anew_without_the_one_that_ha
 
     lab.run_s(5.0)
     with pytest.raises(MembershipError, match="cannot reach n3"):
-        lab.found()
+        lab.bootstrap()
 
     # Nor with it: of three disks two are gone, which no promise covers, and nobody must pretend otherwise.
     lab.start("n3")
     lab.connect_all()
     lab.run_s(5.0)
     with pytest.raises(MembershipError, match="is not bootstrapped again"):
-        lab.found()
+        lab.bootstrap()
     assert lab.leader() is None
     assert voters(lab, "n1") == []
 
@@ -187,7 +187,7 @@ def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_an
     lab.settle()
 
     with pytest.raises(MembershipError, match=r"already exists \(n1, n2, n3 belong to it\)"):
-        lab.found()
+        lab.bootstrap()
     # What they have heard outlives the one that said it.
     lab.kill("n4")
     for name in ("n1", "n2", "n3"):
@@ -195,7 +195,7 @@ def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_an
         lab.start(name)
     lab.connect_all()
     with pytest.raises(MembershipError, match="already exists"):
-        lab.found()
+        lab.bootstrap()
     assert "its leader fills the directory" in engine(lab, "n1").bootstrapper.waits_for
 
 
@@ -206,7 +206,7 @@ def test_a_node_of_another_founding_is_not_heard(clock: Clock) -> None:
     """Same cluster id, same names, terms that coincide: its log would be taken for a part of these books."""
     old, new = with_books(clock), Lab(clock, is_founded=False)
     new.wipe("n1")
-    new.found()
+    new.bootstrap()
 
     ours, theirs = engine(new, "n1"), engine(old, "n3")
 

@@ -56,7 +56,7 @@ def test_members_with_the_same_books_go_on(group: Group, clock: Clock) -> None:
         assert group.heartbeat("n2", "n3") == []
         clock.now_s += 1
 
-    assert group.members["n1"].doubt == ""
+    assert group.members["n1"].dispute == ""
 
 
 @pytest.mark.parametrize("wrong", ["n1", "n2", "n3"])
@@ -82,7 +82,7 @@ def test_where_two_differ_and_one_is_away_nothing_is_answered_until_it_is_back(g
     assert group.heartbeat("n2") == []
     clock.now_s += 1.5
 
-    assert group.members["n1"].doubt.startswith("the ledgers of n1, n2 differ after entry 10, and no majority agrees")
+    assert group.members["n1"].dispute.startswith("the ledgers of n1, n2 differ after entry 10, and no majority agrees")
 
     assert group.members["n1"].may_have_diverged
     assert group.heartbeat("n2") == []
@@ -92,7 +92,7 @@ def test_where_two_differ_and_one_is_away_nothing_is_answered_until_it_is_back(g
     group.sample(11, n1=5, n2=6, n3=5)
 
     assert group.heartbeat("n3", "n2") == ["n2"]
-    assert group.members["n1"].doubt == ""
+    assert group.members["n1"].dispute == ""
     assert not group.members["n1"].may_have_diverged
 
 
@@ -107,12 +107,12 @@ def test_where_a_sample_is_a_part_of_the_books_a_doubt_lasts_until_all_was_compa
     for index in (11, 12):
         sample(index, n1=1, n2=1)
         assert group.heartbeat("n2") == []
-        assert group.members["n1"].doubt
+        assert group.members["n1"].dispute
 
     sample(13, n1=7, n2=7)  # n2 was restarted
     group.heartbeat("n2")
 
-    assert group.members["n1"].doubt == ""
+    assert group.members["n1"].dispute == ""
 
 
 def test_a_follower_that_is_slow_raises_no_doubt(group: Group, clock: Clock) -> None:
@@ -120,7 +120,7 @@ def test_a_follower_that_is_slow_raises_no_doubt(group: Group, clock: Clock) -> 
     group.heartbeat("n2", "n3")
     clock.now_s += 60
 
-    assert group.members["n1"].doubt == ""
+    assert group.members["n1"].dispute == ""
 
 
 def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None:

@@ -91,7 +91,7 @@ class Group:
 async def found(first: Member) -> None:
     while True:
         with suppress(MembershipError):  # It has yet to hear the others.
-            first.raft.found(first.options.peers)
+            first.raft.bootstrap(first.options.peers)
             return
         await asyncio.sleep(0.005)
 

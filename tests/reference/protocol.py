@@ -85,9 +85,9 @@ def _text(default: object) -> str:
 
 
 def _consistency(operation: Operation[Any, Any]) -> str:
-    if operation.kind is not RetryKind.QUESTION:
+    if operation.kind is not RetryKind.QUERY:
         return "committed"
-    return "as `read` says" if operation.is_about_books else "that node's view"
+    return "as `read` says" if operation.reads_ledger else "that node's view"
 
 
 def blocks() -> Iterator[str]:

@@ -168,9 +168,9 @@ class Cluster:
         """Found the cluster as its operator does. False while the founders have yet to meet."""
         founders = [node.name for node in self.config.nodes.values() if not node.joins]
         try:
-            self.nodes[min(founders)].raft.found(founders)
+            self.nodes[min(founders)].raft.bootstrap(founders)
         except MembershipError as error:
-            if error.is_passing:
+            if error.is_transient:
                 return False
             raise
         return True

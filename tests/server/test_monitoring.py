@@ -54,7 +54,7 @@ def test_a_node_is_alive_throughout_and_ready_only_while_the_cluster_takes_payme
                 client = await cluster.client(leader)
                 await client.create_accounts("alice")
                 with monkeypatch.context() as stuck:
-                    stuck.setattr(follower.raft._engine.following, "append", lambda _message: None)
+                    stuck.setattr(follower.raft._engine.follower_log, "append", lambda _message: None)
                     await client.create_accounts("bob")
                     assert (await answer_with(ports[follower.name], "/ready", "catching up"))[0] == 503
                 # rate() sees the first one only if the counter was there before.

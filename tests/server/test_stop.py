@@ -188,7 +188,7 @@ def test_a_taken_peer_port_is_a_configuration_error(make_config: MakeConfig) -> 
 
 # ---- as processes ----------------------------------------------------------------------------------------------------
 
-PROGRAM = "import sys; from raftpay.config import load; from raftpay.node import run_node_process; "
+PROGRAM = "import sys; from raftpay.config import load; from raftpay.server.process import run_node_process; "
 RUN = PROGRAM + "run_node_process(load(sys.argv[1]), sys.argv[2])"
 RUN_OR_SAY = (
     "from raftpay.errors import RaftpayError\n"

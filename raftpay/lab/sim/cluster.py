@@ -105,7 +105,7 @@ class SimCluster:
         def ask() -> None:
             assert process is not None
             try:
-                process.raft.found(founders)
+                process.raft.bootstrap(founders)
             except (MembershipError, DiskFullError):
                 schedule.after(BOOTSTRAP_RETRY_S, self.bootstrap)
 

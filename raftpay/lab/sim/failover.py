@@ -40,7 +40,7 @@ from raftpay.ledger import AUDIT_ACCOUNT, QUERY_LIMIT_MAX, Ledger, TransferQuery
 from raftpay.ledger.types import Account
 from raftpay.protocol import EpochInfo
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
-from raftpay.reconcile.comparison import pages
+from raftpay.ledger.query.pagination import pages
 
 NODES: Final = 3
 FILLED_S: Final = 1.5

@@ -269,7 +269,7 @@ class WatchedJournal(Journal):
 
     def check_no_cut_is_left(self) -> None:
         """Check that startup finished any interrupted truncation, or the next startup would remove newer entries."""
-        if self._superblock.now.cut_segment:
+        if self._superblock.now.truncate_segment:
             raise self._not_durable(f"a log of which {self._superblock.now} says that it is being cut")
 
     def check_synced(self, first: int = 0) -> None:

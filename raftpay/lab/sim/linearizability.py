@@ -314,7 +314,7 @@ def record_requests(
             _, events = _names_of(request.encoded)
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
         # Balance sums arrive in parts that depend on concurrent payments, so observers.py checks the total instead.
-        elif operation.is_about_books and operation not in (Operations.balances, Operations.clock):
+        elif operation.reads_ledger and operation not in (Operations.balances, Operations.clock):
             call = _Query(call, history, history.query(operation, request), state, is_altered)
         begin(call, operation, lambda: request)
 

@@ -34,7 +34,7 @@ from raftpay.ledger import (
 from raftpay.ledger.change_feed import Lineages, lineage_of, try_position
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations
-from raftpay.reconcile.comparison import pages
+from raftpay.ledger.query.pagination import pages
 
 LIMITS: Final = (1, 7, 100)
 WAITS_S: Final = (0.0, 0.3, 3.0)

@@ -81,9 +81,9 @@ class WatchedScrubbing(Scrubber):
         if not self._sim_disk.damaged():
             self._on_whole()
 
-    async def _look_at(self, item: ScrubItem) -> None:
+    async def _check(self, item: ScrubItem) -> None:
         self._looked = self._sim_disk.strikes, self._sim_disk.is_damaged(item.name)
-        await super()._look_at(item)
+        await super()._check(item)
 
     def _note_found(self, name: str) -> None:
         super()._note_found(name)

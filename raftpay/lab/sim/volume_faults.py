@@ -104,7 +104,7 @@ class VolumeFaults:
 
         def ask() -> None:
             with suppress(MembershipError, DiskFullError):
-                process.raft.found(process.raft.options.founders)
+                process.raft.bootstrap(process.raft.options.founders)
 
         process.loop.deliver(ask)
 

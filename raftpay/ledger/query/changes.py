@@ -143,7 +143,7 @@ class ChangeFeed:
         if row > self.start.row:
             # Notes and audit events take the timestamp of the previous row, so their real time may be later.
             (last,) = yield from self._history.balanced_rows(row - 1, row)
-            row, _ = yield from self._history.rows_between(last.movement.timestamp, TIME_MAX)
+            row, _ = yield from self._history.rows_between(last.ledger_row.timestamp, TIME_MAX)
         if self._v4_start is None or row <= self._v4_start.row:
             return self.start
         return LedgerPosition(row, bisect_left(self._tables.accounts.first_rows, row, self._v4_start.account))
@@ -258,9 +258,9 @@ class ChangeFeed:
             SYSTEM_PREFIX
         )
         for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
-            named, time = max(row.movement.debit, row.movement.credit), row.movement.timestamp
-            if accounts.ids[row.movement.debit] == AUDIT_ACCOUNT:
-                audit = AuditRecord.of(row.movement.id, row.movement.reference)
+            named, time = max(row.ledger_row.debit, row.ledger_row.credit), row.ledger_row.timestamp
+            if accounts.ids[row.ledger_row.debit] == AUDIT_ACCOUNT:
+                audit = AuditRecord.of(row.ledger_row.id, row.ledger_row.reference)
                 named, time = max(named, accounts.rows.get(audit.account_id, 0)), audit.time
             if account <= named or (is_dated and accounts.created_at[account] < time):
                 return True
@@ -376,9 +376,9 @@ class _Page:
         if self._are_transfers(columns):
             return moves
         rows, events = columns.rows(), list[Change | None]()
-        expired = [row.movement.target_id for row in rows if row.movement.flags == EXPIRY]
+        expired = [row.ledger_row.target_id for row in rows if row.ledger_row.flags == EXPIRY]
         holds = {hold.row: hold for hold in (yield from self._history.lookup(expired)) if hold} if expired else {}
-        for place, (row, move) in enumerate(zip((row.movement for row in rows), moves, strict=True)):
+        for place, (row, move) in enumerate(zip((row.ledger_row for row in rows), moves, strict=True)):
             if row.flags == EXPIRY:
                 events.append(replace(move, transfer=self._queries.record_of(holds[row.link], "expired")))
                 self.size += len(holds[row.link].metadata)
@@ -389,7 +389,7 @@ class _Page:
             # The transaction's first legs are not among these rows, so they must be read again.
             elif row.link < self.at.row:
                 legs = yield from self._history.balanced_rows(row.link, row.row)
-                records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
+                records = [self._queries.record_of(leg.ledger_row, _KINDS[leg.ledger_row.flags & KINDS][1]) for leg in legs]
                 events.append(self._transaction(row, move, legs, records))
             else:
                 first = bisect_left(columns["row"], row.link)

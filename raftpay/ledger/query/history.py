@@ -288,7 +288,7 @@ class RowHistory:
             # Rows that leave memory while the disk is being read are searched for in the next round.
             losses = transfers.dropped_blocks + transfers.retained.shrinks
             older |= yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in older])
-        sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, LedgerRow)}
+        sealed = {id_: ledger_row for id_, ledger_row in older.items() if isinstance(ledger_row, LedgerRow)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
     def visit(self, ids: Sequence[str], take: Callable[[LedgerRow], None]) -> Slices[None]:

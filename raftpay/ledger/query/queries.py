@@ -228,10 +228,10 @@ class Queries:
         for first, last in spans:
             yield
             *legs, note = yield from self._history.balanced_rows(first, last + 1)
-            records = {leg.movement.id: self._lookup_record(leg.movement) for leg in legs}
-            sent = [leg.movement for leg in legs if not is_successor(leg.movement.flags)]
+            records = {leg.ledger_row.id: self._lookup_record(leg.ledger_row) for leg in legs}
+            sent = [leg.ledger_row for leg in legs if not is_successor(leg.ledger_row.flags)]
             yield from self._status.complete(sent, records)
-            if record := transaction_of(note.movement, legs, [*records.values()], prefix):
+            if record := transaction_of(note.ledger_row, legs, [*records.values()], prefix):
                 found[record.id] = keep(replace(record, legs=[leg for leg in record.legs if not leg.is_successor]))
         return list(map(found.get, ids))
 
@@ -262,7 +262,7 @@ class Queries:
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=False)
-        return Page((yield from self._records([row.movement for row in answer.rows])), cursor)
+        return Page((yield from self._records([row.ledger_row for row in answer.rows])), cursor)
 
     def account_balances(self, query: AccountQuery) -> Slices[Page[BalanceRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=True)
@@ -277,7 +277,7 @@ class Queries:
         items = list[object](answer.rows)
         if left := {at: row for at, row in enumerate(items) if type(row) is AccountRow}:
             rows = left.values()
-            made = map(_balance, rows) if with_balances else (yield from self._records([row.movement for row in rows]))
+            made = map(_balance, rows) if with_balances else (yield from self._records([row.ledger_row for row in rows]))
             for at, record in zip(left, made, strict=True):
                 items[at] = record
         return Page(items, cursor)
@@ -457,7 +457,7 @@ class Queries:
         if time >= TIME_MAX:
             return len(transfers)
         row = yield from self._history.last_account_row(account, time)
-        return transfers.first_number if row is None else row.movement.row + 1
+        return transfers.first_number if row is None else row.ledger_row.row + 1
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
         """Convert rows to TransferRecords, with the current status of each hold."""
@@ -472,27 +472,27 @@ class Queries:
         """
         return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
 
-    def record_of(self, movement: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
+    def record_of(self, ledger_row: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
         accounts = self._tables.accounts
         # Positional arguments are faster than keywords here.
         return SentRecord(
-            movement.id,
-            accounts.ids[movement.debit],
-            accounts.ids[movement.credit],
-            movement.amount,
-            accounts.currencies[movement.debit],
-            movement.code,
-            movement.reference,
-            movement.flags,
-            movement.target_id,
-            movement.timeout_s,
-            movement.timestamp,
+            ledger_row.id,
+            accounts.ids[ledger_row.debit],
+            accounts.ids[ledger_row.credit],
+            ledger_row.amount,
+            accounts.currencies[ledger_row.debit],
+            ledger_row.code,
+            ledger_row.reference,
+            ledger_row.flags,
+            ledger_row.target_id,
+            ledger_row.timeout_s,
+            ledger_row.timestamp,
             status,
-            decode_metadata(movement.metadata),
-            movement.caller,
-            movement.transaction_id,
-            date_of(movement.value_date) if movement.value_date else None,
-            movement.hold_total,
+            decode_metadata(ledger_row.metadata),
+            ledger_row.caller,
+            ledger_row.transaction_id,
+            date_of(ledger_row.value_date) if ledger_row.value_date else None,
+            ledger_row.hold_total,
             refunded=refunded,
         )
 
@@ -526,4 +526,4 @@ def transaction_of(
 
 
 def _balance(row: AccountRow) -> BalanceRecord:
-    return BalanceRecord(row.movement.timestamp, *row.balances, transfer_id=row.movement.id)
+    return BalanceRecord(row.ledger_row.timestamp, *row.balances, transfer_id=row.ledger_row.id)

@@ -52,7 +52,7 @@ class RecentHistory:
             if len(found) == query.limit:
                 break
             if self._is_wanted(query, block, offset):
-                found.append(block.movement(offset))
+                found.append(block.ledger_row(offset))
         return found
 
     def balanced_columns(self, first: int, last: int) -> BalancedColumns:
@@ -127,7 +127,7 @@ class RecentHistory:
                 break
             is_of_side = not side or (block.debits[offset] == account) == (side == "debit")
             if is_of_side and self._is_wanted(query, block, offset):
-                found[walk[looked_at]] = block.movement(offset)
+                found[walk[looked_at]] = block.ledger_row(offset)
             looked_at += 1
         balances = [_NOT_ASKED_FOR] * len(found)
         if query.with_balances:
@@ -143,7 +143,7 @@ class RecentHistory:
         return AccountRow(self._movement(account, position), balances)
 
     def _movement(self, account: int, position: int) -> LedgerRow:
-        return self._tables.transfers.movement(self._tables.histories.rows[account][position])
+        return self._tables.transfers.ledger_row(self._tables.histories.rows[account][position])
 
     def _walk(self, query: RowQuery) -> Iterator[tuple[RowBlock, int]]:
         rows = range(query.first, query.last)

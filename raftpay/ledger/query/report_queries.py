@@ -96,7 +96,7 @@ def value_page(
     def is_late(one: LedgerRow) -> bool:
         return 0 < one.value_date < calendar.day_of(one.timestamp)
 
-    booked = {(calendar.day_of(one.movement.timestamp), one.movement.row): one.movement for one in page.rows}
+    booked = {(calendar.day_of(one.ledger_row.timestamp), one.ledger_row.row): one.ledger_row for one in page.rows}
     late = {(one.value_date, one.row): one for one in dated if is_late(one)}
     # From this position on, either the booked or the back-dated rows may not all have been read yet.
     horizon = min(rest or _END, _END if page.next_row is None else (max(booked, default=(-1, 0))[0], page.next_row))

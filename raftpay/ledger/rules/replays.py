@@ -290,6 +290,6 @@ class _Transactions(TransactionCreator):
             self._legs.roll_back_to(mark)
         else:
             found = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
-            account = transfers.movement(first).debit
+            account = transfers.ledger_row(first).debit
             tables.note(NoteKind.TRANSACTION, account, found, encode_metadata(event.metadata), (event.id, first))
         return result

@@ -86,7 +86,7 @@ class TransactionCreator:
             self._legs.roll_back_to(mark)
             tables.record_failure(event.id, result, place)
             return int(result), _encode(tables.failed_ids[event.id].receipt())
-        legs = [transfers.movement(row) for row in range(first, len(transfers))]
+        legs = [transfers.ledger_row(row) for row in range(first, len(transfers))]
         found_details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
         metadata, target = encode_metadata(event.metadata), transfers.find(event.reverses) if event.reverses else None
         if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:

@@ -258,7 +258,7 @@ class _SnapshotLoader:
         for block in self._blocks:
             for offset in block.offsets_with(REVERSAL):
                 if block.links[offset] in reversals:
-                    transfers.count_reversed_refund(transfers.movement(block.links[offset]), block.amounts[offset])
+                    transfers.count_reversed_refund(transfers.ledger_row(block.links[offset]), block.amounts[offset])
                 reversals.add(block.first + offset)
 
     def _check_accounts_of_transfers(self) -> None:

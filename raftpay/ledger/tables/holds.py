@@ -226,7 +226,7 @@ class RetainedPart:
     def __len__(self) -> int:
         return len(self.rows)
 
-    def movement(self, place: int) -> LedgerRow:
+    def ledger_row(self, place: int) -> LedgerRow:
         return self.cells.at(place, self.rows[place])
 
     def only(self, is_kept: Sequence[int]) -> "RetainedPart":
@@ -279,14 +279,14 @@ class RetainedHolds:
         part = self._parts[bisect_right(self.first_rows, row) - 1]
         place = bisect_left(part.rows, row)
         assert part.rows[place] == row
-        return part.movement(place)
+        return part.ledger_row(place)
 
     def of_slot(self, slot: int) -> LedgerRow:
         """Return the hold with this slot number, which must be among the retained holds."""
         part = self._parts[bisect_right(self.first_slots, slot) - 1]
         place = bisect_left(part.cells.links, slot)
         assert part.cells.links[place] == slot
-        return part.movement(place)
+        return part.ledger_row(place)
 
     def note_ended(self, slot: int, count: int) -> None:
         """Record that `count` holds have ended in the part that contains `slot`. A rollback passes a negative count."""

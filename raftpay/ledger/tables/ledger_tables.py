@@ -313,29 +313,29 @@ class LedgerTables:
     def _roll_back(self) -> None:
         transfers = self.transfers
         row = len(transfers) - 1
-        movement = transfers.movement(row)
-        flags, debit, credit = movement.flags, movement.debit, movement.credit
+        ledger_row = transfers.ledger_row(row)
+        flags, debit, credit = ledger_row.flags, ledger_row.debit, ledger_row.credit
         assert not flags & EXPIRY, "a sweep is not part of a chain"
         self.histories.roll_back(credit)
         self.histories.roll_back(debit)
         if flags & CLOSING:
             self._set_closed(flags, debit, credit, is_closed=False)
-        pending, posted = balance_change(flags, movement.amount, movement.target_amount)
+        pending, posted = balance_change(flags, ledger_row.amount, ledger_row.target_amount)
         self._move(debit, credit, (-pending, -posted))
-        self.volume -= movement.amount
-        if step := _change_in_empty_holds(flags, movement.amount, movement.target_amount):
+        self.volume -= ledger_row.amount
+        if step := _change_in_empty_holds(flags, ledger_row.amount, ledger_row.target_amount):
             self.pendings.count_empty_hold(debit, credit, -step)
         if flags & PENDING:
-            self.pendings.roll_back_open(movement)
+            self.pendings.roll_back_open(ledger_row)
             if is_successor(flags):
-                self._roll_back_successor(hold_id(movement.id), transfers.movement(row - 1))
+                self._roll_back_successor(hold_id(ledger_row.id), transfers.ledger_row(row - 1))
         elif flags & REVERSAL:
-            transfers.reversed_amounts.add(movement.link, -movement.amount)
-            target = transfers.find(movement.target_id)
+            transfers.reversed_amounts.add(ledger_row.link, -ledger_row.amount)
+            target = transfers.find(ledger_row.target_id)
             assert target is not None, "its target was found in this command"
-            transfers.count_reversed_refund(target, -movement.amount)
+            transfers.count_reversed_refund(target, -ledger_row.amount)
         elif flags & (POST | VOID):
-            self._roll_back_settlement(movement)
+            self._roll_back_settlement(ledger_row)
         transfers.pop()
 
     def _roll_back_successor(self, hold: str, ending: LedgerRow) -> None:

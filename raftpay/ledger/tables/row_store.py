@@ -177,22 +177,22 @@ class RowStore:
             return self.open
         return self.blocks[bisect_right(self.firsts, row) - 1]
 
-    def movement(self, row: int) -> LedgerRow:
+    def ledger_row(self, row: int) -> LedgerRow:
         """Return the row with this number, which must be in memory."""
         if row < self.firsts[0]:
             return self.retained.of_row(row)
         block = self.block_of(row)
-        return block.movement(row - block.first)
+        return block.ledger_row(row - block.first)
 
     def find(self, transfer_id: str) -> LedgerRow | None:
         """Return the transfer, or the note of a transaction, with this id if it is in memory or prefetched."""
         row = self.rows.get(transfer_id)
-        return self.prefetched.get(transfer_id) if row is None else self.movement(row)
+        return self.prefetched.get(transfer_id) if row is None else self.ledger_row(row)
 
     def newest_successor(self, hold: str) -> LedgerRow | None:
         """Return the newest row that continues this hold, or None if there is none in memory."""
         row = self.newest.get(hold)
-        return None if row is None else self.movement(row)
+        return None if row is None else self.ledger_row(row)
 
     def target(self, target_id: str) -> LedgerRow | None:
         """Return the row that a request with this `target_id` affects. For a hold, that is the hold's newest row."""
@@ -202,7 +202,7 @@ class RowStore:
         """Return the legs of a transaction that the current command reverses."""
         if note.row < self.firsts[0]:
             return self.prefetched_legs[note.id]
-        return [self.movement(row) for row in range(note.link, note.row)]
+        return [self.ledger_row(row) for row in range(note.link, note.row)]
 
     def ancestors(self, row: LedgerRow) -> Iterator[LedgerRow]:
         """Yield the transfer that `row` reverses, then the transfer that this one reverses, and so on.
@@ -235,7 +235,7 @@ class RowStore:
         if slot < self.first_slots[0]:
             return self.retained.of_slot(slot)
         block = self.blocks[bisect_right(self.first_slots, slot) - 1]
-        return self.movement(block.pending_rows[slot - block.first_slot])
+        return self.ledger_row(block.pending_rows[slot - block.first_slot])
 
     def places(self, rows: Iterable[int]) -> Iterator[tuple[RowBlock, int]]:
         """Yield the block and offset of each row, which must be in memory. Consecutive rows of one block are fast."""

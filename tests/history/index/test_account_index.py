@@ -50,7 +50,7 @@ def test_it_names_exactly_the_segments_with_rows_of_the_account():
     build(pair.archive)
 
     for account in range(len(pair.maker.state.account_ids) + 1):
-        own = {pair.archive.sealed.segment_of_row(row.movement.row) for row in pair.plain.histories.get(account, ())}
+        own = {pair.archive.sealed.segment_of_row(row.ledger_row.row) for row in pair.plain.histories.get(account, ())}
         for numbers in (range(14), range(3, 9), range(13, -1, -1), range(8, 4, -1), range(5, 5)):
             assert [*pair.archive.by_account.segments_with(account, numbers)] == [n for n in numbers if n in own]
 

@@ -93,7 +93,7 @@ def test_payers_ask_every_question_about_the_books() -> None:
         "packed_changes",
         "lookup_transactions",
         "lookup_refusals",
-    } == {name for name, operation in OPERATIONS.items() if operation.is_about_books}
+    } == {name for name, operation in OPERATIONS.items() if operation.reads_ledger}
 
 
 def test_an_event_that_a_reader_is_not_given_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ def forget_if_corrupt(
 
 
 def announce_no_cut(store: Callable[..., None], superblock: Superblock, **changes: int) -> None:
-    if not changes["cut_segment"]:
+    if not changes["truncate_segment"]:
         store(superblock, **changes)
 
 

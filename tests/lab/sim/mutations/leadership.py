@@ -38,7 +38,7 @@ def join_round(
     if reads._has_room(call):
         (reads._waiting if reads._round is None else reads._served).append((call, steps, is_heavy))
         if reads._round is None:
-            reads._due.update_counts(call, 1)
+            reads._scheduler.update_counts(call, 1)
             reads._start_round()
 
 

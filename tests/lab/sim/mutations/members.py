@@ -78,8 +78,8 @@ MUTANTS: Final = (
         "rebuild",
         "an operator may found the cluster anew, although others have its books",
         (
-            ReadAs(Hello, "bootstrap_id", lambda _hello: 0, within=Bootstrapper.found),
-            ReadAs(Hello, "is_fresh", lambda _hello: True, within=Bootstrapper.found),
+            ReadAs(Hello, "bootstrap_id", lambda _hello: 0, within=Bootstrapper.bootstrap),
+            ReadAs(Hello, "is_fresh", lambda _hello: True, within=Bootstrapper.bootstrap),
         ),
         faults=("volume",),
         first=6,
