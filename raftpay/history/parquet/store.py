@@ -137,7 +137,8 @@ class ParquetStore:
         with memory_file(data) as path, self._lock:
             try:
                 yield self._connection(), path
-            except import_module("duckdb").Error as error:
+            # DuckDB raises UnicodeDecodeError if its own error message quotes corrupt bytes.
+            except (import_module("duckdb").Error, UnicodeDecodeError) as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error}") from error
 
 
