@@ -1,4 +1,4 @@
-# HTTP gateways for the cluster of kubernetes.yaml (docs/guides/http.md). They need a certificate for HTTPS:
+# HTTP gateways for the cluster of kubernetes.yaml (docs/develop/http.md). They need a certificate for HTTPS:
 #   kubectl create secret tls raftpay-gateway --cert gateway.crt --key gateway.key
 apiVersion: v1
 kind: Service

@@ -1,4 +1,4 @@
-# Two relays for the cluster of kubernetes.yaml (docs/guides/relay.md): one sends, and the other stands by.
+# Two relays for the cluster of kubernetes.yaml (docs/develop/relay.md): one sends, and the other stands by.
 # Begin relay.toml with `positions = "/var/lib/raftpay-relay"`, add a token `--role reader --with relay`, and run:
 #   kubectl create secret generic raftpay-relay --from-file=relay.toml --from-file=relay.token \
 #     --from-file=tls/nodes-ca.crt --from-file=shop.secret

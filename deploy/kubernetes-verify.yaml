@@ -1,4 +1,4 @@
-# A restore test every night (docs/guides/backup.md). Give it as much memory and storage as a node has, and run:
+# A restore test every night (docs/operate/backups.md). Give it as much memory and storage as a node has, and run:
 #   kubectl create secret generic raftpay-verify-identity --from-file=backup.identity
 #   kubectl create secret generic raftpay-verify --from-literal=TARGET=s3://pay-backup/example \
 #     --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...

@@ -1,4 +1,4 @@
-# Three nodes, one per machine. docs/guides/deploy.md says how to create the ConfigMap and the Secret that this needs.
+# Three nodes, one per machine. docs/operate/deploy.md says how to create the ConfigMap and the Secret that this needs.
 apiVersion: v1
 kind: Service
 metadata:

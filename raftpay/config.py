@@ -510,7 +510,7 @@ def address_complaint(address: str, *, has_tls: bool, is_dialled: bool = True) -
     if not has_tls and not is_loopback(host):
         return (
             f"found {_shown(address)}, expected a loopback address (127.0.0.1, ::1, localhost), or a section [tls]: "
-            "other machines are reached with certificates only. `raftpay cert` creates them, see docs/guides/deploy.md"
+            "other machines are reached with certificates only. `raftpay cert` creates them, see docs/operate/deploy.md"
         )
     if is_dialled and host in ("0.0.0.0", "::"):  # noqa: S104  refused here
         return f"found {_shown(address)}, which others cannot connect to, expected the host's name or address"

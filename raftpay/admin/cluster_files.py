@@ -59,7 +59,7 @@ def read_primary_settings(first: ClusterConfig, identity: Path | None) -> Primar
     if first.backup is None:
         raise ConfigError(
             f"{first.path} has no section [backup], and a standby follows the backup. Set that up first: see "
-            "docs/guides/backup.md"
+            "docs/operate/backups.md"
         )
     keys = _backup_keys(first, identity)
     document = tomllib.loads(first.path.read_text(encoding="utf-8-sig"))

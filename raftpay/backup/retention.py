@@ -32,7 +32,7 @@ def expire(
         raise StorageError(
             f"{len(found):,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but unfinished ones "
             f"could not be listed: {error}. A versioned bucket needs a lifecycle rule that removes delete markers: see "
-            "docs/guides/backup-targets.md"
+            "docs/operate/backups.md"
         ) from error
     if not is_dry_run:
         remove(backups, parts)

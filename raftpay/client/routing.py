@@ -379,7 +379,9 @@ class RetryState:
         if self._kind is RetryKind.QUERY:
             return GiveUp(NotCommitted(found, ASK_AGAIN))
         if not self.may_have_happened:
-            advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.NOT_IDEMPOTENT else SEND_AGAIN
+            advice = (
+                SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.NOT_IDEMPOTENT else SEND_AGAIN
+            )
             return GiveUp(NotCommitted(found, advice))
         which = "But an earlier attempt" if self._was_refused else "It"
         if self._kind is RetryKind.NOT_IDEMPOTENT:

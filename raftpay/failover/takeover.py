@@ -51,7 +51,7 @@ class Takeover:
         await self._worker.stop()
 
     async def predecessor(self) -> Predecessor:
-        """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the backup target does not answer."""
+        """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the target is away."""
         return (await self._survey())[1]
 
     async def claim_ledger(self, replaces: int | None) -> None:

@@ -126,7 +126,7 @@ class ExposureWarning:
             message = (
                 "NO AUTHENTICATION: a request seems to have come through a proxy, but this cluster has no TLS and so "
                 "no tokens. Everybody whom the proxy lets in can move all money. Stop the proxy, or give the cluster "
-                "certificates (docs/guides/proxies.md)"
+                "certificates (docs/operate/gateways.md)"
             )
             log_line(_log, logging.ERROR, message, found=sign)
 

@@ -79,7 +79,7 @@ def listen(host: str, port: int, options: GatewayOptions, *, has_https: bool) ->
     if not is_loopback(host) and options.nodes_ca is None:
         raise ConfigError(
             f"this cluster has no TLS and so no tokens: on {host}, everybody who reaches the gateway could pay. Listen "
-            "on 127.0.0.1, or give the cluster certificates (docs/guides/deploy.md)"
+            "on 127.0.0.1, or give the cluster certificates (docs/operate/deploy.md)"
         )
     if not is_loopback(host) and not has_https:
         raise ConfigError(f"on {host}, tokens would cross the network in the clear: add --tls-cert and --tls-key")

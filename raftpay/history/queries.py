@@ -248,7 +248,8 @@ class SealedFiles:
         there = self._archive.lookup(number).ids([place for place, _ in places[:end]])
         confirmed = {place: id_ for (place, id_), known in zip(places[:end], there, strict=True) if known == id_}
         found: dict[str, LedgerRow | FailedId] = {
-            ledger_row.id: ledger_row for ledger_row in self._movements(number, list(confirmed), list(confirmed.values()))
+            ledger_row.id: ledger_row
+            for ledger_row in self._movements(number, list(confirmed), list(confirmed.values()))
         }
         found.update(self._failed(number, places[end:]))
         return found

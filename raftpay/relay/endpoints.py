@@ -19,7 +19,7 @@ Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\Z")]
 Text = Annotated[str, Meta(min_length=1)]
 ANSWER_S_MAX: Final = 15.0
 BYTES_MAX: Final = 64 * 1024 * 1024
-_EXAMPLE: Final = "docs/guides/relay.md has an example"
+_EXAMPLE: Final = "docs/develop/relay.md has an example"
 
 
 class DeliveryError(RaftpayError):

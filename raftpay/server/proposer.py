@@ -108,7 +108,12 @@ class CommandProposer:
         `new_epoch` begins with the command, if it is given. A caller that has already read `self.version` passes it.
         """
         # On a full disk a sweep can wait, unless the nodes need a new command to find out whose state has diverged.
-        if not batch and new_epoch is None and self.full_disk_reason() and not self._raft.cross_checks.divergence.dispute:
+        if (
+            not batch
+            and new_epoch is None
+            and self.full_disk_reason()
+            and not self._raft.cross_checks.divergence.dispute
+        ):
             return False
         try:
             # The new time is later than every time in the log: a ready leader has applied all entries of earlier

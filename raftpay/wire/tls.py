@@ -235,7 +235,7 @@ def _context(protocol: int, certificate: Path, *authorities: str, shows_certific
     except FileNotFoundError as error:
         missing = next((path for path in (reading, key) if not path.exists()), reading)
         raise ConfigError(
-            f"{missing} does not exist: create certificates with `raftpay cert`, see docs/guides/access.md"
+            f"{missing} does not exist: create certificates with `raftpay cert`, see docs/operate/access.md"
         ) from error
     except (OSError, ValueError) as error:
         reason = error.reason if isinstance(error, ssl.SSLError) and error.reason else error

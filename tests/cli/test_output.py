@@ -70,7 +70,8 @@ DRILLS = {
     ("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site", "harmless")
 }
 LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), ("drill", "system"), *DRILLS}
-# A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in cluster/test_access.py.
+# A lost token would be lost for ever, so it is printed first.
+# `access remove` needs TLS, and is tried in cluster/test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}
 # Made by the function that makes `account freeze`, `local kill` and `standby promote`, with another verb.
 ALIKE = {

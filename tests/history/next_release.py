@@ -1,7 +1,7 @@
 """A small history, and what a release with two more columns must make of it.
 
-test_columns_added_later.py runs this as that release. No rule fills those columns, so their values are written straight into the
-open block.
+test_columns_added_later.py runs this as that release. No rule fills those columns, so their values are written
+straight into the open block.
 """
 
 import sys

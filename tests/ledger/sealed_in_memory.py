@@ -152,7 +152,9 @@ class SealedInMemory:
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
         yield
         past = [
-            row for row in self.histories.get(account, []) if row.ledger_row.row < last and row.ledger_row.timestamp <= time
+            row
+            for row in self.histories.get(account, [])
+            if row.ledger_row.row < last and row.ledger_row.timestamp <= time
         ]
         return past[-1] if past else None
 

@@ -251,7 +251,7 @@ def test_lines_that_are_skipped_now_count_as_a_sign_of_the_old_release(office: O
     assert office.has("yours", "ann") == [1, 100]
 
 
-# ---- raftpay.payments.legacy_api ------------------------------------------------------------------------------------------------
+# ---- raftpay.ops.pay -------------------------------------------------------------------------------------------------
 
 
 def test_its_python_interface_keeps_its_defaults(office: Office) -> None:

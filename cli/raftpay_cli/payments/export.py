@@ -66,7 +66,7 @@ def export(
 
     Reads a node's files, whether or not it runs, or a backup. Each run adds what is new. It is safe to interrupt, and
     to run twice at once. The tables are transfers, accounts, transactions and account_changes; they are not encrypted.
-    See docs/guides/export.md.
+    See docs/develop/sql.md#export-to-parquet.
 
     Exits with 1 if the target has another ledger, or rows that a restore has lost; with 8 if recent transfers may be
     missing, as on a standby or a closed cluster.

@@ -18,7 +18,7 @@ from raftpay.errors import StorageError
 _ABSENT: Final = "parts/absent"
 # An upload is retried after each of these pauses when S3 answers 409 Conflict.
 _CONFLICT_PAUSES_S: Final = (0.05, 0.2, 0.8)
-_POLICY: Final = "the bucket policy in docs/guides/backup-targets.md"
+_POLICY: Final = "the bucket policy in docs/operate/backups.md"
 _KEYS: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
 _REGION: Final = "Set AWS_REGION to the bucket's region"
 NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"

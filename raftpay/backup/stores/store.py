@@ -183,7 +183,7 @@ class FolderStore:
                 raise StorageError(
                     f"{doing} in {self._root}: user {os.geteuid()} has no access to {cause.filename}. Give the folder "
                     "and all in it to the nodes' user, or to a group of all who use it: see "
-                    "docs/guides/backup-targets.md"
+                    "docs/operate/backups.md"
                 ) from error
             if isinstance(error, OSError):
                 raise storage_error(error, f"{doing} in {self._root}") from error

@@ -33,7 +33,7 @@ from raftpay.lab.sim.settings import client_address
 from raftpay.ledger.types import Account
 from raftpay.protocol import NodeStatus
 
-# These three deadlines are the ones that docs/guides/backup.md promises.
+# These three deadlines are the ones that docs/operate/backups.md promises.
 REPORTED_S: Final = 60.0
 REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0

@@ -33,9 +33,9 @@ from raftpay.lab.sim.runtime import SimScheduler
 from raftpay.lab.sim.settings import CLUSTER
 from raftpay.lab.sim.sockets import ConnectedLoop, Sockets
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery
+from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.comparison import compare_transfers
-from raftpay.ledger.query.pagination import pages
 from raftpay.replica.replica import ReplicaParts
 
 # This fraction of all runs has a backup.

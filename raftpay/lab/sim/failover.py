@@ -37,10 +37,10 @@ from raftpay.lab.sim.object_store import EVERYONE
 from raftpay.lab.sim.settings import client_address
 from raftpay.lab.sim.workload import Workload
 from raftpay.ledger import AUDIT_ACCOUNT, QUERY_LIMIT_MAX, Ledger, TransferQuery
+from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.types import Account
 from raftpay.protocol import EpochInfo
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
-from raftpay.ledger.query.pagination import pages
 
 NODES: Final = 3
 FILLED_S: Final = 1.5

@@ -2,7 +2,7 @@
 
 `ChangeReader` follows the change events, and keeps only its cursor across a restart. It must see exactly the events of
 the log, with no gap or duplicate, and they must rebuild every account. Its cursor may be refused only after a recovery
-that lost data, and it then rewinds as docs/guides/changes.md describes.
+that lost data, and it then rewinds as docs/develop/events.md describes.
 
 `BalanceSheetReader` sums balances in parts so small that payments and elections happen in between. Each sum must match
 the events up to its position, and include every payment acknowledged before the query. A query for a past time must
@@ -32,9 +32,9 @@ from raftpay.ledger import (
     Loss,
 )
 from raftpay.ledger.change_feed import Lineages, lineage_of, try_position
+from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations
-from raftpay.ledger.query.pagination import pages
 
 LIMITS: Final = (1, 7, 100)
 WAITS_S: Final = (0.0, 0.3, 3.0)

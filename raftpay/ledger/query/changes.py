@@ -389,7 +389,9 @@ class _Page:
             # The transaction's first legs are not among these rows, so they must be read again.
             elif row.link < self.at.row:
                 legs = yield from self._history.balanced_rows(row.link, row.row)
-                records = [self._queries.record_of(leg.ledger_row, _KINDS[leg.ledger_row.flags & KINDS][1]) for leg in legs]
+                records = [
+                    self._queries.record_of(leg.ledger_row, _KINDS[leg.ledger_row.flags & KINDS][1]) for leg in legs
+                ]
                 events.append(self._transaction(row, move, legs, records))
             else:
                 first = bisect_left(columns["row"], row.link)

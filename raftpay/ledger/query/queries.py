@@ -277,7 +277,9 @@ class Queries:
         items = list[object](answer.rows)
         if left := {at: row for at, row in enumerate(items) if type(row) is AccountRow}:
             rows = left.values()
-            made = map(_balance, rows) if with_balances else (yield from self._records([row.ledger_row for row in rows]))
+            made = (
+                map(_balance, rows) if with_balances else (yield from self._records([row.ledger_row for row in rows]))
+            )
             for at, record in zip(left, made, strict=True):
                 items[at] = record
         return Page(items, cursor)

@@ -83,7 +83,7 @@ def test_payers_ask_every_question_about_the_books() -> None:
     for _ in range(300):
         asyncio.run(questions.draw()(Recorder()))
 
-    # Admins ask for the access list (acts.py); lab/sim/observers.py, lab/sim/request_generators.py, lab/sim/request_generators.py and lab/sim/observers.py the rest.
+    # Admins ask for the access list. The rest comes from lab/sim/observers.py and request_generators.py.
     assert asked | {
         "list_access",
         *("open_holds", "balances", "period", "related_transfers", "value_transfers"),

@@ -1,5 +1,5 @@
 """The system drill's webhook receiver, which keeps its own balances using only the rules in
-docs/guides/receivers.md."""
+docs/develop/events.md#the-rule."""
 
 import base64
 import hmac
