@@ -58,6 +58,8 @@ class QueryScheduler:
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         self._is_due = False
         self.counts, self.sizes = FairShare(), FairShare()
+        # This counts the slices that left queries unfinished. Entries may be applied before the next slice.
+        self.interruption_count = 0
 
     @property
     def count(self) -> int:
@@ -118,6 +120,7 @@ class QueryScheduler:
                 break
         self._is_due = bool(self._ready)
         if self._is_due:
+            self.interruption_count += 1
             # After a slice that overran its time, pause briefly so that payments get the event loop.
             if (over_s := self._loop.time() - end) > SLICE_S:
                 self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)

@@ -14,7 +14,8 @@ provides the order. The check is stricter than necessary, since it also rejects 
 excuse. An unanswered request may take effect once at any later time, or never. A refused request never takes effect.
 
 A `local` read gets only the second check. A read that may be some seconds stale gets the first check as of that many
-seconds earlier. A query that waited for the disk may have seen several states, and `SpanningAnswer` checks it.
+seconds earlier. A query that waited for the disk or for its next slice may have seen several states, and
+`SpanningAnswer` checks it.
 """
 
 from bisect import bisect_left
@@ -49,7 +50,7 @@ _Status = tuple[str, tuple[object, ...]]
 
 
 class SpanningAnswer:
-    """Checks the answer to a query that waited for the disk while its node kept applying commands.
+    """Checks the answer to a query that was interrupted while its node kept applying commands.
 
     The answer must match one of the ledger states during that wait. Only each transfer's status fields, which are read
     last, may come from another of those states.
@@ -98,7 +99,7 @@ OPEN, ANSWERED, REFUSED, UNKNOWN = "open", "answered", "refused", "unknown"
 
 # A write is identified by the ids of the accounts, transfers or transactions in it.
 Key = tuple[str, ...]
-# Returns a node's ledger time, its applied log index, and how many of its reads have waited for the disk.
+# Returns a node's ledger time, its applied log index, and how often its reads have waited for the disk or a slice.
 State = Callable[[], tuple[int, int, int]]
 
 
@@ -127,7 +128,7 @@ class RecordedQuery(msgspec.Struct, eq=False, gc=False):
     # The index of the last entry that the node had applied when it answered.
     index: int = 0
     response: bytes = b""
-    # For a query that may have waited for the disk, the time of the earliest state that it may have seen.
+    # For a query that may have been interrupted, the time of the earliest state that it may have seen.
     since: int | None = None
 
 
@@ -288,8 +289,8 @@ class _Query(RpcCall):
         # A trial balance is meant to reveal a corrupted balance, so its answer need not match the log then.
         is_excused = self._query.operation is Operations.trial_balance and self._is_altered()
         if self._query.outcome == OPEN and not is_excused:
-            time, index, jobs = self._state()
-            if jobs > self._arrived[2]:
+            time, index, waits = self._state()
+            if waits > self._arrived[2]:
                 self._query.since = max(self._arrived[0], self._query.floor)
             self._history.seen(self._query, response, time=time, index=index)
         super().send(response)

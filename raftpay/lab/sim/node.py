@@ -266,7 +266,8 @@ class SimNode:
         world, site = self.world, self.world.site
 
         def state() -> tuple[int, int, int]:
-            return process.replica.ledger.time, process.raft.applied_index, process.replica.jobs.count
+            waits = process.replica.jobs.count + process.node.service.reads._scheduler.interruption_count
+            return process.replica.ledger.time, process.raft.applied_index, waits
 
         config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
         environment = site.route.environment(self._host(process), self.name, site.knock)

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
 import pytest
 
@@ -13,10 +13,11 @@ from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.outcomes import TRANSFER_RESULTS
 from raftpay.lab.sim.client_history import ClientHistory
 from raftpay.lab.sim.request_generators import QueryGenerator
-from raftpay.lab.sim.simulation import SimPlan
+from raftpay.lab.sim.simulation import SimPlan, Simulation
 from raftpay.lab.sim.trace import SimTrace, ViolationError
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.protocol import OPERATIONS
+from raftpay.raft.timing import clock_replaced
 from tests.lab.sim.test_invariants import first_failure
 
 PAYMENT = Transfer("t1", "a", "b", 100)
@@ -116,3 +117,16 @@ def test_a_retry_that_is_told_other_balances_is_found() -> None:
 
     with pytest.raises(ViolationError, match="a retry gets the same answer"):
         client_history.by_outcome(sale, TransactionOutcome(CreateTransferResult.EXISTS, 1, balances={"a": None}))
+
+
+def test_an_answer_may_be_older_than_the_entries_applied_between_its_slices(simulator, monkeypatch) -> None:
+    monkeypatch.setattr("raftpay.lab.sim.request_generators.CARD_SHARE", 1.0)
+    # Every step of a query now ends a slice, and is followed by a pause in which payments go on.
+    monkeypatch.setattr("raftpay.server.reads.SLICE_S", -1.0)
+    simulation = Simulation(SimPlan(0, kinds=()))
+
+    with clock_replaced(simulation.schedule.engine_clock), closing(simulation):
+        simulation.run()
+
+    statements = [query for query in simulation.history.queries if query.operation.name == "value_transfers"]
+    assert any(query.since is not None and query.since < query.time for query in statements)
