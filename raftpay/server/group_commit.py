@@ -59,9 +59,6 @@ class WriteDeadlines:
             self._timer = self._loop.call_at(deadline, self._refuse_overdue)
         return QueuedWrite(call, request, deadline, is_single)
 
-    def waited_s(self, write: QueuedWrite) -> float:
-        return self._loop.time() - write.deadline + self._timeout_s
-
     @property
     def has_overdue_command(self) -> bool:
         return any(batch and batch[0].deadline < self._loop.time() for batch in self._proposer.in_flight.values())
@@ -236,9 +233,10 @@ class GroupCommit:
 
     def _on_finished(self, batch: list[QueuedWrite], is_applied: bool) -> None:
         if is_applied and batch:
-            took_s = self._loop.time() - self.proposer.last_proposed_s - self._raft.timeouts.round_trip_us / 1e6
+            now_s = self._loop.time()
+            took_s = now_s - self.proposer.last_proposed_s - self._raft.timeouts.round_trip_us / 1e6
             self.pacing.ended(batch, took_s)
-            self._raft.health.commits.add(self.deadlines.waited_s(batch[0]))
+            self._raft.health.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
         self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count
         if not self._is_flush_due:
             self.flush_soon()
