@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Transfer
-from raftpay.payments import legacy_api as first_api
+from raftpay.ops import pay as first_api
 from raftpay.payments.ids import LegacyIds
 from raftpay_cli.root import run
 from tests.payments.scripted_node import Fate, ScriptedNode
