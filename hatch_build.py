@@ -3,6 +3,7 @@
 raftpay works without it, so a missing compiler is only a warning.
 """
 
+import ast
 import os
 import re
 import shlex
@@ -23,6 +24,7 @@ from packaging.tags import sys_tags
 # The oldest that all 64-bit machines have a tag for.
 GLIBC_MINOR_MIN = 17
 FOLDER = Path("raftpay", "native")
+RESULTS = Path("ledger", "results.py")
 # Read before any thread starts: sysconfig hands out its table while it is still filling it.
 SUFFIX, COMPILER, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "CC", "LDSHARED")
 HEADERS = Path(sysconfig.get_path("include"))
@@ -84,8 +86,23 @@ def compiler_command() -> list[str]:
 
 
 def parts_of(source: Path) -> list[Path]:
-    """Returns NAME.pyx and the files NAME_*.pxi, which it includes."""
-    return [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi"))]
+    """Returns NAME.pyx, the files NAME_*.pxi that it includes, and for applying.pyx the file of the result numbers."""
+    results = [source.parents[1] / RESULTS] if source.stem == "applying" else []
+    return [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi")), *results]
+
+
+def result_constants(results: Path) -> str:
+    """Returns the members of CreateTransferResult as a Cython enum.
+
+    The file is parsed and not imported, because raftpay's dependencies are not installed while a wheel is built.
+    """
+    classes = {node.name: node for node in ast.parse(results.read_bytes()).body if isinstance(node, ast.ClassDef)}
+    lines = ["cdef enum:\n"]
+    for member in classes["CreateTransferResult"].body:
+        match member:
+            case ast.Assign([ast.Name(name)], ast.Tuple([ast.Constant(int(number)), *_])):
+                lines.append(f"    {name} = {number}\n")
+    return "".join(lines)
 
 
 def is_outdated(source: Path) -> bool:
@@ -103,8 +120,10 @@ def compile_module(compiler: list[str], source: Path) -> None:
     flags += shlex.split(os.environ.get("CFLAGS", ""))
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
+        if source.stem == "applying":
+            Path(folder, "results.pxi").write_text(result_constants(source.parents[1] / RESULTS))
         for command in (
-            [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],
+            [sys.executable, "-m", "cython", "-3", "-I", folder, str(source), "-o", str(translated)],
             [*compiler, *flags, str(translated), "-o", str(made)],
         ):
             subprocess.run(command, check=True, capture_output=True, text=True)

@@ -3,7 +3,8 @@ a class, and a sentence that tells the caller what to do.
 
 Results are data, never exceptions. An event gets the result of the first check that fails. The numbers are the wire
 format, so a released number never changes its meaning. New results get new numbers wherever they are checked, so the
-order of an enum is only roughly that of the checks. The checks themselves are in rules/.
+order of an enum is only roughly that of the checks. The checks themselves are in rules/. The compiled ledger
+gets its numbers from this file when it is built, so compile it again after any change here.
 
 Receipts are on the hot path, so they are encoded as msgpack arrays. native/applying_receipts.pxi writes the same bytes.
 """

@@ -12,12 +12,14 @@ from zlib import crc32
 
 
 def is_current(name: str, crc: int) -> bool:
-    """Return whether the extension was compiled from the sources next to it, or True if the sources are absent.
+    """Return whether the extension was compiled from the present sources, or True if the sources are absent.
 
     After a checkout is updated, a stale extension would not match the new Python code.
     """
     source = Path(__file__).with_name(f"{name}.pyx")
     sources = [source, *sorted(source.parent.glob(f"{name}_*.pxi"))]
+    if name == "applying":
+        sources.append(source.parents[1] / "ledger" / "results.py")
     return not source.exists() or crc32(b"".join(path.read_bytes() for path in sources)) == crc
 
 

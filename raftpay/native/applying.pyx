@@ -15,7 +15,7 @@ the two implementations.
     applying_rows.pxi      adds rows and rolls them back, like ledger/tables/ledger_tables.py
     applying_sums.pxi      sums account balances, like ledger/tables/totals.py
     applying_receipts.pxi  encodes the receipt of a transaction
-    applying_checks.pxi    the result numbers, and the checks that need only a row and the balances
+    applying_checks.pxi    the checks that need only a row and the balances
     applying_rules.pxi     Engine, which applies transfers, chains and transactions, like ledger/rules/
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Row numbers

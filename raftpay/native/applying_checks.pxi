@@ -1,29 +1,11 @@
 # The checks of ledger/rules/transfers.py that need only rows and balances. Part of applying.pyx.
 
-# These are the CreateTransferResult numbers that compiled code can give. ASK means that Python must decide.
+# hatch_build.py generates this file. It has a C constant for each member of CreateTransferResult (ledger/results.py).
+include "results.pxi"
+
+# A check returns ASK instead of a result if Python must decide.
 cdef enum:
     ASK = 255
-    CREATED = 0
-    LINKED_EVENT_FAILED = 1
-    EXISTS = 19
-    ID_ALREADY_FAILED = 20
-    DEBIT_ACCOUNT_NOT_FOUND = 34
-    CREDIT_ACCOUNT_NOT_FOUND = 35
-    PENDING_TRANSFER_NOT_FOUND = 38
-    EXCEEDS_PENDING_TRANSFER_AMOUNT = 44
-    PENDING_TRANSFER_ALREADY_POSTED = 46
-    PENDING_TRANSFER_ALREADY_VOIDED = 47
-    PENDING_TRANSFER_EXPIRED = 48
-    REVERSED_TRANSFER_NOT_FOUND = 49
-    EXCEEDS_REVERSIBLE_AMOUNT = 51
-    DEBIT_ACCOUNT_FROZEN = 56
-    CREDIT_ACCOUNT_FROZEN = 57
-    DEBIT_ACCOUNT_ALREADY_CLOSED = 58
-    CREDIT_ACCOUNT_ALREADY_CLOSED = 59
-    EXCEEDS_CREDITS = 67
-    EXCEEDS_DEBITS = 68
-    CONDITION_ACCOUNT_NOT_FOUND = 80
-    CONDITION_NOT_MET = 81
 
 
 cdef inline bint _names(int32_t named, int32_t account) noexcept:
