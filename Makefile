@@ -101,12 +101,11 @@ bench-reads: .venv
 
 # The doctor's data, model and table again, as root. Runs in bench-out/doctor are kept: delete them to record new ones.
 doctor: .venv
-	$(INSTALL) 'scikit-learn>=1.6,<2'
-	$(BIN)/python -m bench.doctor $(ARGS)
+	$(BIN)/python -m bench.doctor.training $(ARGS)
 
 # An hour of calm and harmless events, as root: no finding, no handover.
 doctor-calm: .venv
-	$(BIN)/python -m bench.doctor --calm 60
+	$(BIN)/python -m bench.doctor.training --calm 60
 
 # Fresh seeds on all cores: of the simulator, then of the ledger against its naive twin.
 soak: .venv .venv/test

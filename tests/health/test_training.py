@@ -1,13 +1,10 @@
 """The fitting and the counting behind the doctor's figures, on a made-up run."""
 
-from importlib.util import find_spec
-
 import pytest
 
 from bench.doctor.calm import unasked_handovers
 from bench.doctor.runs import Event, Run
-from bench.doctor.scoring import line, score
-from bench.doctor.training import candidates, limit_models, rows_of
+from bench.doctor.training import fit, line, rows_of, score
 from raftpay.health.findings import Cause
 from raftpay.health.model import default_model
 from tests.health.fake_indicators import START_S, Story
@@ -23,18 +20,15 @@ def fault(node, cause, first, last):
     return Event("made up", START_S + first, START_S + last, cause, node)
 
 
-with_tree = pytest.mark.skipif(not find_spec("sklearn"), reason="only `make doctor` installs scikit-learn")
-
-
 @pytest.mark.long
-@pytest.mark.parametrize(("fit", "count"), [(limit_models, 2), pytest.param(candidates, 3, marks=with_tree)])
-def test_each_kind_of_model_learns_a_fault_from_its_label(fit, count):
+def test_the_model_learns_a_fault_from_its_label():
     story = Story().change("n2", 20, 100, fsync_s=0.05, fsync_mean_s=0.05)
     run = run_of(story, fault("n2", Cause.SLOW_DISK, 20, 100))
 
-    models = fit(list(rows_of(run)))
+    found = score([run], fit(list(rows_of(run))))
 
-    assert [score([run], model).mistakes for model in models.values()] == [0] * count
+    assert [(one.is_node_right, one.is_cause_right) for one in found.outcomes] == [(True, True)]
+    assert not found.false
 
 
 def test_a_miss_a_wrong_node_a_wrong_cause_and_a_false_finding_are_counted():
