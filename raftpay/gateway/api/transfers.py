@@ -49,18 +49,26 @@ Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
 
 
-class _Payment(ApiInput, frozen=True):
-    debit_account: Id
-    credit_account: Id
-    amount: Amount
-    currency: Checked | UnsetType = UNSET
+class _Details(ApiInput, frozen=True, kw_only=True):
+    """The optional fields that transfers, holds, legs and items of a batch have in common.
+
+    msgspec puts keyword-only fields last. So a subclass's fields come before these, unless it is keyword-only too.
+    """
+
     reference: Reference = ""
     metadata: Metadata = {}
     code: Code = 0
     value_date: ValueDate | UnsetType = UNSET
 
 
-class NewTransfer(_Payment, frozen=True):
+class _Payment(_Details, frozen=True):
+    debit_account: Id
+    credit_account: Id
+    amount: Amount
+    currency: Checked | UnsetType = UNSET
+
+
+class NewTransfer(_Payment, frozen=True, kw_only=True):
     flags: tuple[Literal["balancing_debit", "balancing_credit", "forced"], ...] = ()
 
 
@@ -74,7 +82,7 @@ class Payout(ApiInput, frozen=True):
     value_date: ValueDate | UnsetType = UNSET
 
 
-class NewHold(_Payment, frozen=True):
+class NewHold(_Payment, frozen=True, kw_only=True):
     timeout_s: Timeout = 0
     flags: tuple[
         Literal["maker_only", "balancing_debit", "balancing_credit", "closing_debit", "closing_credit"], ...
@@ -100,7 +108,7 @@ class Adjustment(ApiInput, frozen=True):
     metadata: Metadata = {}
 
 
-class AnyTransferBody(ApiInput, frozen=True, kw_only=True):
+class AnyTransferBody(_Details, frozen=True):
     """The fields of any kind of transfer. A post, adjustment, void or reversal has a `target_id` instead of
     accounts."""
 
@@ -111,10 +119,6 @@ class AnyTransferBody(ApiInput, frozen=True, kw_only=True):
     flags: tuple[TransferFlagName, ...] = ()
     target_id: Id | UnsetType = UNSET
     timeout_s: Timeout = 0
-    reference: Reference = ""
-    metadata: Metadata = {}
-    code: Code = 0
-    value_date: ValueDate | UnsetType = UNSET
 
 
 class OpenHolds(PageParams, frozen=True):
