@@ -197,10 +197,6 @@ def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: Me
     return sorted(shown, key=lambda node: not node.is_member)
 
 
-# This timeout is short, because a command that moves money should not wait long for a node that hangs.
-_TIMEOUT_S: Final = 0.5
-
-
 def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
     """Return the client addresses of all clusters that hold this ledger, with those of the primary first.
 
@@ -250,7 +246,7 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
 def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
     """Return the status of the node at this address, or None if the node does not answer or refuses."""
     try:
-        return probe(address, timeout_s=_TIMEOUT_S, certificate=certificate)
+        return probe(address, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate)
     except ProtocolError:
         return None
 

@@ -27,7 +27,7 @@ from raftpay_cli.ledger_client import (
     result_json,
 )
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
-from raftpay_cli.payments.options import SEARCH_HELP, format_metadata, metadata_option
+from raftpay_cli.payments.options import SEARCH_HELP, label_rows, metadata_option
 from raftpay_cli.payments.pay import load
 from raftpay_cli.payments.transaction import close
 from raftpay_cli.settings import CliSettings
@@ -215,12 +215,7 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
         yield "available", amount(free) if record.status == "open" else f"nothing while it is {record.status}"
     if flags:
         yield "flags", ", ".join(names_of(AccountFlag, flags))
-    if record.code:
-        yield "code", str(record.code)
-    if record.reference:
-        yield "reference", record.reference
-    if record.metadata:
-        yield "metadata", format_metadata(record.metadata)
+    yield from label_rows(record)
     yield "created", format_time(record.created_at) + (f" by {record.by}" if record.by else "")
 
 

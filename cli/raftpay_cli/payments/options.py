@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from raftpay.errors import BooksRestored, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.ledger.records import AccountRecord, TransferRecord
 from raftpay.payments.register import DATA_LOSS_ADVICE, is_restored
 from raftpay_cli.output import say
 from raftpay_cli.settings import CliSettings
@@ -50,6 +51,12 @@ def parse_metadata(words: Sequence[str]) -> dict[str, str]:
 def format_metadata(metadata: Mapping[str, str]) -> str:
     """Format metadata as KEY=VALUE words, quoted as they would be typed in a shell."""
     return " ".join(f"{key}={shlex.quote(value)}" for key, value in metadata.items())
+
+
+def label_rows(record: AccountRecord | TransferRecord) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of the record's code, reference and metadata, leaving out those that are empty."""
+    labels = {"code": record.code, "reference": record.reference, "metadata": format_metadata(record.metadata)}
+    yield from ((name, str(value)) for name, value in labels.items() if value)
 
 
 def id_option(noun: str) -> Callable[[_Function], _Function]:

@@ -24,10 +24,10 @@ from raftpay_cli.ledger_client import open_client, outcome_json, record_json, re
 from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word
 from raftpay_cli.payments.options import (
     forced_option,
-    format_metadata,
     guard_given_id,
     guard_submission,
     id_option,
+    label_rows,
     metadata_option,
     value_date_option,
 )
@@ -325,12 +325,7 @@ def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
         yield "expires", format_time(record.expires_at or record.timestamp + record.timeout_s * 1_000_000_000)
     if record.value_date:
         yield "value date", str(record.value_date)
-    if record.code:
-        yield "code", str(record.code)
-    if record.reference:
-        yield "reference", record.reference
-    if record.metadata:
-        yield "metadata", format_metadata(record.metadata)
+    yield from label_rows(record)
     if record.transaction_id:
         yield "leg of", record.transaction_id
     if record.by:
