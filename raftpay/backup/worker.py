@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from raftpay.errors import ConfigError, DamagedFileError, StorageError
 from raftpay.log import log_line
 from raftpay.replica.replica import Replica
-from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, pause
+from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, call_unguarded, pause
 
 logger = logging.getLogger("raftpay.node")
 
@@ -35,7 +35,7 @@ class StoreWorker:
 
     def __init__(self, replica: Replica, threads: StepRunnerFactory) -> None:
         self._replica, self._thread = replica, threads(asyncio.get_running_loop())
-        self._background = BackgroundWorker(replica.disk, self._thread, 0)
+        self._background = BackgroundWorker(replica.disk, self._thread, 0, call_unguarded)
         self._tasks: list[asyncio.Task[None]] = []
         # The reason why the job's last round failed, or "" if it succeeded.
         self.problem = ""

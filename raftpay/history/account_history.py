@@ -188,7 +188,7 @@ class AccountHistory:
 
         answer: tuple[Answer, range] = yield from self._read(work)
         if self._index.damaged:
-            self._index.on_damaged(0)
+            self._index.report_damaged(0)
         return answer
 
     def _segments(self, account: int, first: int, last: int) -> range:

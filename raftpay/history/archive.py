@@ -70,9 +70,14 @@ class Archive:
         self._deriver = BackgroundDeriver(disk, self._chain_reader)
         self._genesis = genesis(cluster_id)
         self._opened: OrderedDict[int, LookupFile] = OrderedDict()
-        # Called from any thread with the name of a derived file that a read found corrupt, once it is rebuilt.
-        self.on_repaired: Callable[[str], None] = lambda name: None
-        self.index.on_repaired = self.by_account.on_repaired = lambda name: self.on_repaired(name)
+        # Each of these is called, from any thread, once a derived file that a read found corrupt has been rebuilt.
+        self.on_repaired: list[Callable[[str], None]] = []
+        for index in self.indexes:
+            index.on_repaired.append(self._report_repaired)
+
+    def _report_repaired(self, name: str) -> None:
+        for listener in self.on_repaired:
+            listener(name)
 
     @classmethod
     def open(
@@ -363,7 +368,7 @@ class Archive:
             # writes it once there is space.
             self._opened[header.manifest.number] = LookupFile(file_in_memory(name, parts), self.read_cache)
         else:
-            self.on_repaired(name)
+            self._report_repaired(name)
 
     def _forget(self, number: int) -> None:
         """Close the segment's lookup file, so that the next read opens it again."""

@@ -5,11 +5,13 @@ role, term and vote. Ids such as S1 and D1 refer to PySyncObj's defects in docs/
 
 The engine has no sockets, threads or event loop. Messages enter through `receive` and leave through the `send`
 callback, and time passes by `tick`. The journal is written at once; the caller fsyncs it and then calls `synced`.
+After each such event, invariants.py checks the state.
 """
 
 import random
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
@@ -18,6 +20,8 @@ from raftpay.raft.bootstrap import Bootstrapper
 from raftpay.raft.cross_checks import CrossChecks
 from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR, Elections
 from raftpay.raft.full_disks import FullDisks
+from raftpay.raft.host import RaftHost
+from raftpay.raft.invariants import NodeInvariants
 from raftpay.raft.log import REGULAR, RaftLog, holds_entry
 from raftpay.raft.member_changes import MemberChanges
 from raftpay.raft.membership import Membership
@@ -67,6 +71,8 @@ class Engine:
     newest snapshot; None keeps the whole log. `clock_ns` is the wall clock, which only cross_checks.py reads.
     """
 
+    _host: RaftHost
+
     def __init__(
         self,
         options: RaftOptions,
@@ -84,12 +90,8 @@ class Engine:
     ) -> None:
         rng = rng or random.Random()
         self.options, self.log, self.snapshots = options, log, snapshots
-        self._send, self._on_role, self._on_members, self._on_hello_changed = (
-            send,
-            on_role,
-            on_members,
-            on_hello_changed,
-        )
+        self._transmit, self._on_role = send, on_role
+        self._on_members, self._on_hello_changed = on_members, on_hello_changed
         self.state = RaftState(options, log, self._role_changed)
         self.membership = Membership(options, log)
         self.timeouts = self.membership.timeouts
@@ -115,6 +117,13 @@ class Engine:
             self.state.applied_index = self.state.commit_index = snapshots.index
         self.membership.has_changed()
         self.state.set_other_voters(self.membership.other_voters)
+        self._invariants = NodeInvariants(options.name, log, self.state, self.replication)
+
+    def start(self, host: RaftHost) -> None:
+        """Give the engine its host. Call this before the first event."""
+        self._host = host
+        self.spares.start(host)
+        self._invariants.check_state()
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -197,6 +206,7 @@ class Engine:
             self.state.step_down()
             self._on_hello_changed()
         self.bootstrapper.hello_received(hello)
+        self._invariants.check_state()
 
     def connected(self, peer: str) -> None:
         """Handle a new connection to the peer, to which messages can be sent from now on."""
@@ -241,6 +251,7 @@ class Engine:
             self._send_all(self.elections.tick())
             self.applier.advance()
         self._advance_reads()
+        self._invariants.check_state()  # Check now, so that a broken state is never saved in a snapshot.
         divergence, snapshots = self.cross_checks.divergence, self.snapshots
         # A state that may have diverged is snapshotted only if it is the last copy. It is validated when loaded.
         if snapshots is not None and (
@@ -281,6 +292,7 @@ class Engine:
         if self.is_behind:
             self.applier.advance()
         self._advance_reads()
+        self._invariants.check_state()
 
     def synced(self) -> None:
         """Handle the end of a journal fsync: a leader may commit, and a follower sends its acknowledgement.
@@ -291,6 +303,7 @@ class Engine:
             self._commit()
         elif (reply := self.follower_log.synced()) is not None:
             self._send(self.follower_log.leader, reply)
+        self._invariants.check_state()
 
     def _commit(self) -> None:
         """Advance the leader's commit index to what a majority has fsynced.
@@ -305,6 +318,7 @@ class Engine:
     def _commit_to(self, commit_index: int) -> None:
         before = self.state.commit_index
         if commit_index > before:
+            self._invariants.check_commit(commit_index)
             self.state.commit_index = self.log.journal.committed_index = commit_index
             if before < self.log.configurations.index <= commit_index:
                 self._on_members()  # Nodes that are no longer members can be disconnected now.
@@ -322,6 +336,7 @@ class Engine:
         return self._add(REGULAR + payload, done)
 
     def _add(self, entry: bytes, done: ProposalDone) -> int:
+        self._invariants.check_proposal(entry)
         index = self.log.journal.last_index + 1
         # Append directly, because a command can get stuck in PySyncObj's queue if the process is delayed.
         self.log.add(entry, index, self.state.term)
@@ -341,13 +356,17 @@ class Engine:
         """
         leader = self.leader
         if self.may_answer:
-            self._confirm_read(
-                lambda index: self.reads.wait_applied(index, done) if index else done(NotLeaderError(self.leader))
-            )
+            self._confirm_read(partial(self._on_read_confirmed, done))
         elif self.role == FOLLOWER and leader is not None and leader in self.state.reached:
             self._send(leader, ReadIndex(self.reads.ask(done)))
         else:
             done(NotLeaderError(leader))
+
+    def _on_read_confirmed(self, done: ReadDone, index: int) -> None:
+        if index:
+            self.reads.wait_applied(index, done, is_fenced=self._host.is_fenced())
+        else:
+            done(NotLeaderError(self.leader))
 
     def _confirm_read(self, confirmed: Callable[[int], None]) -> None:
         self.reads.confirm(self.replication.begin_round(), self.commit_index, confirmed)
@@ -356,7 +375,7 @@ class Engine:
     def _on_read_index(self, peer: str, message: ReadIndex) -> None:
         if self.may_answer:
             self._confirm_read(
-                lambda index: self._send(peer, ReadIndexReply(message.number, index, self.reads.is_fenced()))
+                lambda index: self._send(peer, ReadIndexReply(message.number, index, self._host.is_fenced()))
             )
         else:
             self._send(peer, ReadIndexReply(message.number, 0))
@@ -403,6 +422,7 @@ class Engine:
                 self.bootstrapper.on_notice(message)
             case _:
                 raise EngineStoppedError(f"the transport passed a {type(message).__name__} to the engine")
+        self._invariants.check_state()
 
     def _on_append_entries(self, peer: str, message: AppendEntries) -> None:
         if not self.elections.is_led_by(peer, message.term):
@@ -469,6 +489,10 @@ class Engine:
         for peer in peers:
             self._send(peer, heartbeat)
 
+    def _send(self, peer: str, message: Message) -> None:
+        self._invariants.check_message(peer, message)
+        self._transmit(peer, message)
+
     def _send_all(self, messages: Outgoing) -> None:
         for peer, message in messages:
             self._send(peer, message)
@@ -515,7 +539,10 @@ class Engine:
             return True
         if self.role == LEADER:
             return False  # A leader has all committed entries, and its log must not be reset.
-        self.log.install(info, keeps_log=holds_entry(self.log.journal, info.index, info.term))
+        keeps_log = holds_entry(self.log.journal, info.index, info.term)
+        if not keeps_log:
+            self._invariants.check_reset(info.index)
+        self.log.install(info, keeps_log=keeps_log)
         self._check_members()
         become()
         self.state.applied_index = info.index
@@ -525,6 +552,7 @@ class Engine:
         if self.leader is not None and self.role == FOLLOWER:
             self.follower_log.verify(info.index)
             self._send(self.leader, self.follower_log.acknowledge())
+        self._invariants.check_state()
         return True
 
     def _check_members(self) -> None:

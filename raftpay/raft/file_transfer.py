@@ -101,8 +101,8 @@ class FileTransfers:
     connected: Callable[[], Sequence[str]]
     # Returns whether messages can be sent to a peer, which need not be a member.
     is_reached: Callable[[str], bool] = lambda peer: True
-    # Called with the name of a local file that is unreadable, or that a peer received corrupt.
-    on_damaged: Callable[[str], None] = lambda name: None
+    # Each of these is called with the name of a local file that is unreadable, or that a peer received corrupt.
+    on_damaged: list[Callable[[str], None]] = field(default_factory=list)
     downloads: list[Download] = field(default_factory=list)
     heard_s: dict[str, float] = field(default_factory=dict)
     # The requests of each peer that have not been served yet, oldest first.
@@ -137,7 +137,11 @@ class FileTransfers:
             case FileChunk():
                 self._take(peer, message)
             case FileDamaged():
-                self.on_damaged(message.name)
+                self._report_damaged(message.name)
+
+    def _report_damaged(self, name: str) -> None:
+        for listener in self.on_damaged:
+            listener(name)
 
     def reconnected(self, peer: str) -> None:
         """Restart the transfers with a peer that has reconnected, because messages in flight may be lost."""
@@ -253,7 +257,7 @@ class FileTransfers:
         except StorageError as error:
             data, size = b"", 0
             if isinstance(error, CorruptionError):
-                self.on_damaged(message.name)
+                self._report_damaged(message.name)
         return FileChunk(message.name, message.offset, size, data)
 
     def _entry(self, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:

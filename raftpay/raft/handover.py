@@ -57,8 +57,8 @@ class Handover:
     ) -> None:
         self._engine, self._until, self._successors = engine, until, successors
         self._health, self._step_aside_policy = health, step_aside_policy
-        # Called when this node asks another node to take over because this one is unhealthy.
-        self.on_step_aside: Callable[[], None] = lambda: None
+        # Each of these is called when this node asks another node to take over because this one is unhealthy.
+        self.on_step_aside: list[Callable[[], None]] = []
         # The members that should not lead, according to the latest health check in this term.
         self._unfit: list[str] = []
         # Since when the cluster has been healthy. A handover to a preferred node sets it to a future time.
@@ -227,7 +227,8 @@ class Handover:
                 return False
             logger.warning("this leader steps aside: %s", sickness)
             self._step_aside_policy.stepped_aside(now())
-            self.on_step_aside()
+            for listener in self.on_step_aside:
+                listener()
             return True
 
         with contextlib.suppress(LeadershipLostError):  # The error means that this node has stopped.

@@ -27,6 +27,7 @@ from raftpay.raft.engine import Engine
 from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
 from raftpay.raft.full_disks import describe_full_disks
 from raftpay.raft.handover import Handover
+from raftpay.raft.host import RaftHost
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
 from raftpay.raft.node_health import HealthMonitor, StepAsidePolicy
@@ -144,7 +145,6 @@ class RaftNode:
         self.health.on_second.append(self._handover.step_aside_if_sick)
 
     def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:
-        parts.background.guard = lambda call, *args: self._driver.call(call, *args)
         return Snapshotter(
             parts,
             self.files,
@@ -166,11 +166,12 @@ class RaftNode:
 
     # ---- start and stop ---------------------------------------------------------------------------------------------
 
-    async def start(self) -> None:
+    async def start(self, host: RaftHost) -> None:
         """Listen for peers, dial them, and start the engine. Raises ConfigError if the peer port is not available."""
+        self._engine.start(host)
         self._transport.set_peers(self.addresses())
         await self._transport.start()
-        self.health.start()
+        self.health.start(host)
         self._driver.start(self._parts.syncs)
         self._hint = self._loop.call_later(HINT_FIRST_S, self._log_waiting)
 
@@ -528,6 +529,10 @@ class RaftNode:
         self._handover.tick()
         self.health.tick()
         self.files.tick()
+
+    def call_guarded(self, call: Callable[..., None], *args: object) -> None:
+        """Call a function that may use the engine, unless this node has stopped. An exception in it stops the node."""
+        self._driver.call(call, *args)
 
     def fail(self, error: Exception) -> None:
         """Stop this node permanently because of an error that was found outside the engine."""

@@ -20,6 +20,7 @@ from math import ceil, inf
 from statistics import fmean, median_low
 from typing import Final
 
+from raftpay.raft.host import RaftHost
 from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
 from raftpay.raft.timing import now
 
@@ -58,6 +59,8 @@ class HealthMonitor:
     `pinged` returns the connected peers whose release understands pings. `asides` is `StepAsidePolicy.told`.
     """
 
+    _host: RaftHost
+
     def __init__(
         self,
         tick_s: float,
@@ -72,9 +75,6 @@ class HealthMonitor:
         self._pinged, self._send, self._asides = pinged, send, asides
         # This node's statistics for the last second.
         self.own = HealthStats()
-        # The server sets these two. `refusal` returns why this node refuses payments although it leads.
-        self.refusal: Callable[[], str] = lambda: ""
-        self.has_seen_target: Callable[[], bool | None] = lambda: False
         # Each of these is called once a second, after the statistics and timings have been updated.
         self.on_second: list[Callable[[], None]] = []
         # A commit is timed from the arrival of the command's oldest request to its result.
@@ -87,10 +87,10 @@ class HealthMonitor:
         self._usual_s: dict[str, float] = {}
         self._fsyncs_s: deque[float] = deque(maxlen=FSYNC_SECONDS)
         self._ping_count = 0
-        self.start()
 
-    def start(self) -> None:
+    def start(self, host: RaftHost) -> None:
         """Start measuring. The caller must call `tick` regularly from now on."""
+        self._host = host
         self._ticked_s, self._used_s = now(), self._cpu_s()
         self._ping_due_s = self._ticked_s + PING_EVERY_S
         self._begin_second()
@@ -156,8 +156,8 @@ class HealthMonitor:
             links={peer: link for peer in self._answers if (link := self._link(peer)) is not None},
             aside_s=aside_s,
             is_resting=is_resting,
-            is_refusing=bool(self.refusal()),
-            has_seen_target=self.has_seen_target(),
+            is_refusing=self._host.is_refusing_writes(),
+            has_seen_target=self._host.has_seen_target(),
         )
         self._begin_second()
         for callback in self.on_second:

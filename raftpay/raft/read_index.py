@@ -29,9 +29,7 @@ class PendingReads:
         self._number = first_number
         # The confirmed reads whose read index this node has not applied yet.
         self._unapplied: list[tuple[int, ReadDone]] = []
-        # The server sets `is_fenced`, which says whether a standby cluster may have taken over and have newer state.
-        # `was_fenced` is the leader's answer to that for the latest read.
-        self.is_fenced: Callable[[], bool] = lambda: False
+        # True if the leader said at the latest read that a standby cluster may have taken over and have newer state.
         self.was_fenced = False
 
     @property
@@ -45,7 +43,7 @@ class PendingReads:
         self._asked[self._number] = done
         return self._number
 
-    def answered(self, number: int, read_index: int, applied_index: int, *, is_fenced: bool = False) -> None:
+    def answered(self, number: int, read_index: int, applied_index: int, *, is_fenced: bool) -> None:
         """Handle the leader's reply to a read index request."""
         done = self._asked.pop(number, None)
         if done is None:
@@ -63,8 +61,9 @@ class PendingReads:
         """Queue a read until a majority has answered the heartbeat round `round_`."""
         self._unconfirmed.append((round_, read_index, confirmed))
 
-    def wait_applied(self, read_index: int, done: ReadDone) -> None:
-        self.was_fenced = self.is_fenced()
+    def wait_applied(self, read_index: int, done: ReadDone, *, is_fenced: bool) -> None:
+        """Queue a read that this leader has confirmed until `read_index` is applied."""
+        self.was_fenced = is_fenced
         self._unapplied.append((read_index, done))
 
     def advance(self, confirmed_round: int, applied_index: int) -> None:

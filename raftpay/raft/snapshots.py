@@ -86,7 +86,7 @@ class Snapshotter:
         self._members, self._cluster = members, cluster_hash(cluster_id)
         self.compaction = Compaction(files.journal, parts.store, parts.options)
         self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install)
-        files.on_damaged = self.doubt
+        files.on_damaged.append(self.doubt)
         self.is_writing = False
         # After a snapshot failed on a full disk, the log must grow to this size before the next attempt.
         self._retry_bytes = 0

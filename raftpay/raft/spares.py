@@ -11,11 +11,12 @@ A leader decides from what it has seen in its own term, by its monotonic clock. 
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from raftpay.raft.configurations import Members, Replaced, intended_voters, with_replacement_begun
 from raftpay.raft.cross_checks import ClusterClock
+from raftpay.raft.host import RaftHost
 from raftpay.raft.membership import Membership
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.replication import FollowerProgress
@@ -32,16 +33,19 @@ _REPORT_AFTER_S: Final = 30.0
 class SparePolicy:
     """Watches the followers on a leader, and picks a spare to replace a voter that has stopped answering.
 
-    The server sets the callbacks `is_paused` and `has_seen_target`. `outlook` tells the operator when a silent voter
-    will be replaced, or why not. It is "" if no voter is silent or there are no spares.
+    `outlook` tells the operator when a silent voter will be replaced, or why not. It is "" if no voter is silent or
+    there are no spares.
     """
+
+    _host: RaftHost
 
     def __init__(self, options: RaftOptions, membership: Membership, clocks: ClusterClock) -> None:
         self._membership, self._clocks, self._after_s = membership, clocks, options.replace_after_s
         self._current_min_s, self._lag_s = (min(time_s, self._after_s / 2) for time_s in (_CURRENT_S, _LAG_S))
-        self.is_paused: Callable[[], bool] = lambda: False
-        self.has_seen_target: Callable[[str], bool] = lambda name: True
         self.begin_term()
+
+    def start(self, host: RaftHost) -> None:
+        self._host = host
 
     def begin_term(self) -> None:
         self.outlook = ""
@@ -89,7 +93,7 @@ class SparePolicy:
         self._unusable_since_s = {
             name: self._unusable_since_s.get(name, now_s)
             for name in self._spares()
-            if name not in self._current_since_s or not self.has_seen_target(name)
+            if name not in self._current_since_s or not self._host.has_peer_seen_target(name)
         }
         decided = self._decide(self._membership.members)
         self.outlook = decided if isinstance(decided, str) else ""
@@ -107,7 +111,7 @@ class SparePolicy:
         others = [name for name in intended_voters(members) if name != gone]
         if missing := self._missing(others):
             return f"No spare replaces {gone} until {', '.join(missing)} is back as a voter"
-        if self.is_paused():
+        if self._host.is_automation_paused():
             return f"No spare replaces {gone} during maintenance"
         flaws = {spare: self._flaw(spare, gone, others) for spare in spares}
         if all(flaws.values()):
@@ -140,7 +144,7 @@ class SparePolicy:
     def _flaw(self, spare: str, gone: str, others: list[str]) -> str:
         if not self._is_current(spare):
             return f"has not kept up with the log for the last {self._current_min_s:g} s"
-        if not self.has_seen_target(spare):
+        if not self._host.has_peer_seen_target(spare):
             return "has not seen the backup target"
         if self._gives_majority(spare, gone, others):
             return f"would give the zone {self._membership.zone_of(spare)} a majority"

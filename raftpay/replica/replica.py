@@ -19,6 +19,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Ledger
 from raftpay.ledger.slices import DiskJob
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.raft.host import RaftHost
 from raftpay.raft.log import restore_state_machine
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
@@ -27,7 +28,7 @@ from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure,
 from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.replica.sealer import Sealer
 from raftpay.replica.state_machine import LedgerStateMachine
-from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepThread
+from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepsDone, StepThread
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
@@ -161,7 +162,7 @@ class Replica:
         self.machine.snapshot().release()
         # Use the archive's disk, so that the scrubber also finds files that exist only in memory.
         self.background = BackgroundWorker(
-            self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max
+            self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max, self._call_guarded
         )
         self.raft = raft = self._parts.raft(
             options,
@@ -175,18 +176,34 @@ class Replica:
         raft.failure.add_done_callback(self._failed)
         parts_scrubbed = ScrubParts(self.journal, raft, self.archive, self.background)
         self.scrubber = self._parts.scrubber(self._options.scrub, parts_scrubbed, parts.clock_ns)
-        self.archive.on_repaired = self.scrubber.note_repaired_in_use
-        self.machine.on_sample = raft.cross_checks.divergence.record_sample
-        self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time)
-        self.machine.on_applied.append(self.sealer.look)
-        self.ledger.on_progress = raft.keep_alive
-        self.machine.must_wait = lambda: self.sealer.try_pause(raft.pause_applying)
-        self.machine.on_loaded = self.sealer.maintain_indexes
-        self.jobs = JobRunner(self._parts.steps(loop))
-        self.machine.on_job = lambda job: self.jobs.run(job, raft.pause_applying())
-        self.archive.index.on_damaged = self.archive.by_account.on_damaged = self._index_damaged
         assert raft.snapshots is not None
-        self.sealer.on_dropped = raft.snapshots.note_shrunk
+        self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time, raft.snapshots.note_shrunk)
+        self.jobs = JobRunner(self._parts.steps(loop))
+        self.machine.join(self)
+        self.machine.on_applied.append(self.sealer.look)
+        self.ledger.on_progress.append(raft.keep_alive)
+        self.archive.on_repaired.append(self.scrubber.note_repaired_in_use)
+        for index in self.archive.indexes:
+            index.on_damaged.append(self._index_damaged)
+
+    def _call_guarded(self, done: StepsDone, error: StorageError | None) -> None:
+        self.raft.call_guarded(done, error)
+
+    # ---- for the state machine (see `MachineHost`)
+
+    def try_pause_for_sealing(self) -> bool:
+        return self.sealer.try_pause(self.raft.pause_applying)
+
+    def run_disk_job(self, job: DiskJob) -> None:
+        self.jobs.run(job, self.raft.pause_applying())
+
+    def record_digest(self, index: int, digest: int, turns: int) -> None:
+        self.raft.cross_checks.divergence.record_sample(index, digest, turns)
+
+    def note_snapshot_loaded(self) -> None:
+        self.sealer.maintain_indexes()
+
+    # ---- failures
 
     def _index_damaged(self, segments: int) -> None:
         self.sealer.maintain_indexes()
@@ -210,14 +227,16 @@ class Replica:
             self._failed_entry = None
             forget_failure(self.disk)
 
-    async def start(self) -> None:
+    # ---- start and stop
+
+    async def start(self, host: RaftHost) -> None:
         """Start Raft and the background work. Raises ConfigError if the peer port is not available."""
         if self._failed_entry is not None:
             self.machine.on_applied.append(self._forget_failure)
         if self.failed_entry is not None and self.failed_entry.will_fail_again:
             logger.warning("applying nothing for %g s: before, %s", PAUSE_S, self.failed_entry)
             self._pause = asyncio.get_running_loop().call_later(PAUSE_S, self.raft.pause_applying())
-        await self.raft.start()
+        await self.raft.start(host)
         self.scrubber.start()
         self._write_spilled()
         self.sealer.maintain_indexes()

@@ -29,18 +29,25 @@ _METADATA_BYTES_MAX: Final = 116 << 20
 
 
 class Sealer:
-    """Seals one node's history, and keeps its indexes up to date. `clock` returns the event loop's time."""
+    """Seals one node's history, and keeps its indexes up to date. `clock` returns the event loop's time.
+
+    `on_dropped` is called when sealed rows have been dropped from the ledger's memory.
+    """
 
     def __init__(
-        self, ledger: Ledger, archive: Archive, background: BackgroundWorker, clock: Callable[[], float]
+        self,
+        ledger: Ledger,
+        archive: Archive,
+        background: BackgroundWorker,
+        clock: Callable[[], float],
+        on_dropped: Callable[[], None],
     ) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = self._is_indexing = False
         self._retry_at_s = 0.0
-        # Called with the number of seconds for which writes should pause, so that sealing can catch up.
-        self.on_behind: Callable[[float], None] = lambda seconds: None
-        # Called when sealed rows have been dropped from the ledger's memory.
-        self.on_dropped: Callable[[], None] = lambda: None
+        self._on_dropped = on_dropped
+        # Each of these is called with the number of seconds for which writes should pause, so that sealing catches up.
+        self.on_behind: list[Callable[[float], None]] = []
         self._resume: Callable[[], None] | None = None
         # How many segments were unsealed at the last check, and the time at which writes could continue.
         self._unsealed = self._block_s = 0.0
@@ -77,7 +84,8 @@ class Sealer:
             rest_s = min(distance_s, self._block_s + distance_s - now_s)
             self._block_s = now_s + max(0.0, rest_s)
             if rest_s > 0:
-                self.on_behind(rest_s)
+                for listener in self.on_behind:
+                    listener(rest_s)
 
     def _steps(self, segment: Segment) -> Steps:
         rows = segment.rows()
@@ -103,7 +111,7 @@ class Sealer:
         # An installed snapshot may have moved the ledger past this segment meanwhile.
         if any(known.number == segment.number for known in self._ledger.segments()):
             self._ledger.drop_before(segment.number + 1)
-            self.on_dropped()
+            self._on_dropped()
         self.look()
         self.maintain_indexes()
 

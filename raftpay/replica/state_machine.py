@@ -7,7 +7,7 @@ decodes and applies what is in the log. This module uses no sockets, clocks or f
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -66,10 +66,28 @@ def _split(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
     return msgspec.msgpack.decode(found[8:end], type=Epoch), chain([found[end:]], stream)
 
 
+class MachineHost(Protocol):
+    """What the state machine needs from the running node. `Replica` implements this."""
+
+    def try_pause_for_sealing(self) -> bool:
+        """Pause applying if unsealed rows take too much memory, and return whether it paused."""
+
+    def run_disk_job(self, job: DiskJob) -> None:
+        """Run a disk read that the next entry needs in the background, and pause applying until it is done."""
+
+    def record_digest(self, index: int, digest: int, turns: int) -> None:
+        """Compare a digest of part of the ledger after entry `index` with the peers'. `turns` digests cover it all."""
+
+    def note_snapshot_loaded(self) -> None:
+        """React to a loaded snapshot, which has replaced the state."""
+
+
 class LedgerStateMachine:
     """Applies the log's commands to a ledger, one after another, and saves and loads its snapshots.
 
     `archive` holds the rows that the ledger no longer keeps in memory. It is None if the ledger keeps them all.
+
+    A running node calls `join`. Without that, as in an offline replay, it never pauses and takes no digests.
     """
 
     def __init__(self, ledger: Ledger, archive: Archive | None = None) -> None:
@@ -78,19 +96,15 @@ class LedgerStateMachine:
         self.epoch = _FIRST_EPOCH
         # Each of these is called after every command.
         self.on_applied: list[Callable[[], None]] = []
-        # Called when a loaded snapshot has replaced the state.
-        self.on_loaded: Callable[[], None] = lambda: None
-        # Called with a disk read that `prepare` needs. If it runs the job, applying must pause until the job is done.
-        self.on_job: Callable[[DiskJob], None] = lambda job: None
-        # Called before an entry is prepared. It returns True if it has paused applying.
-        self.must_wait: Callable[[], bool] = lambda: False
-        # Called after the first command in each second of ledger time, and so after the same entries on all nodes. It
-        # gets the entry's index, a digest of part of the ledger, and the number of digests that cover the whole.
-        self.on_sample: Callable[[int, int, int], None] | None = None
+        self._host: MachineHost | None = None
         # The latest digests, each with its entry's index. On a standby, that is the index in the primary's log.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
         # The entry that is being prepared: its index, its command, and the remaining work.
         self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
+
+    def join(self, host: MachineHost) -> None:
+        """Make this the state machine of a running node."""
+        self._host = host
 
     def prepare(self, index: int, payload: bytes) -> bool:
         """Do part of the disk reads that the next entry needs. Return True once it can be applied in one go.
@@ -98,7 +112,7 @@ class LedgerStateMachine:
         Raises like `apply`.
         """
         if self._next is None or self._next[0] != index:
-            if self.must_wait():
+            if self._host is not None and self._host.try_pause_for_sealing():
                 return False
             _, carried_out = advance(self.epoch, payload)
             if carried_out is None:
@@ -106,8 +120,8 @@ class LedgerStateMachine:
             command = self._decode(index, carried_out)
             self._next = index, command, self._ledger.prepare(command)
         step = next(self._next[2], _DONE)
-        if isinstance(step, DiskJob):
-            self.on_job(step)
+        if isinstance(step, DiskJob) and self._host is not None:
+            self._host.run_disk_job(step)
         return step is _DONE
 
     def apply(self, index: int, payload: bytes) -> list[Results]:
@@ -124,10 +138,11 @@ class LedgerStateMachine:
         command = prepared[1] if prepared is not None and prepared[0] == index else self._decode(index, carried_out)
         second = self._ledger.time // _SECOND
         results = self._ledger.apply(command, version=carried_out[0])
-        if self.on_sample is not None and self._ledger.time // _SECOND > second:
+        # A digest follows the first command in each second of ledger time, and so the same entries on all nodes.
+        if self._host is not None and self._ledger.time // _SECOND > second:
             sample, epoch = self._ledger.sample(), self.epoch
             self.samples.append((index if epoch.is_open or epoch.successor else epoch.index, sample))
-            self.on_sample(index, sample, self._ledger.sample_turns)
+            self._host.record_digest(index, sample, self._ledger.sample_turns)
         for callback in self.on_applied:
             callback()
         return results
@@ -174,7 +189,8 @@ class LedgerStateMachine:
 
         def begin() -> object:
             self.epoch, was = epoch, become()
-            self.on_loaded()
+            if self._host is not None:
+                self._host.note_snapshot_loaded()
             return was
 
         return begin

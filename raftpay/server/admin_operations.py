@@ -47,14 +47,13 @@ from raftpay.protocol import (
 )
 from raftpay.protocol.status import AutomaticStep
 from raftpay.raft.configurations import new_member
-from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event, pause_of
+from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event
 from raftpay.replica.replica import Replica
 from raftpay.server.callers import LOCAL, operations_of, with_current_rights
 from raftpay.server.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.limited_writes import token_mark
-from raftpay.server.protection import FencePort
 from raftpay.server.requests import check_single_request
 
 # Audit events need at least this command version.
@@ -321,14 +320,9 @@ def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
 class AutomationOperations:
     """Implements maintenance pauses, and writes the audit events for automatic replacements of voters."""
 
-    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
+    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
         self._replica, self._group_commit = replica, group_commit
-        spares, health = replica.raft.spares, replica.raft.health
-        spares.is_paused = lambda: pause_of(replica) is not None
-        health.has_seen_target = lambda: None if fence is None else fence.has_seen_target
-        if fence is not None:
-            spares.has_seen_target = lambda name: bool(name in health.peers and health.peers[name].has_seen_target)
-        health.on_second.append(self._log_next)
+        replica.raft.health.on_second.append(self._log_next)
 
     def pause(self, call: Call, request: Pause) -> None:
         if not request.reason.isprintable():

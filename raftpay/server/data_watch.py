@@ -36,18 +36,22 @@ class DataWatch:
     """
 
     def __init__(self, replica: Replica) -> None:
-        """Start watching. Raises StorageError if the files cannot be examined."""
+        """Note which files the node has open. Raises StorageError if the files cannot be examined."""
         assert isinstance(replica.disk, RealDisk)
         self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._on_timer)
+        self._timer: asyncio.TimerHandle | None = None
         self._next_segment = 0
         # `_lost` has the missing sealed files by name, and `_unavailable` those of them that no peer could supply.
         self._lost: dict[str, StateFile] = {}
         self._unavailable: dict[str, StateFile] = {}
         self._fetching: asyncio.Task[None] | None = None
         self._has_lost_snapshot = False
+
+    def start(self) -> None:
+        """Start the periodic checks. The replica must have been started, because it does the repairs."""
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._on_timer)
 
     def refusal(self) -> str:
         """Return why this node must refuse writes while it leads, or "" if it may accept them."""
@@ -78,7 +82,8 @@ class DataWatch:
         return None
 
     def close(self) -> None:
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         if self._fetching is not None:
             self._fetching.cancel()
         self._files.close()

@@ -17,6 +17,7 @@ from raftpay.server.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, UN
 from raftpay.server.expiry_sweeper import ExpirySweeper
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.proposer import CommandProposer
+from raftpay.server.protection import HostPort
 from raftpay.server.requests import CheckedRequest, with_caller
 from raftpay.server.write_queue import QueuedWrite, WriteQueue, WriteThrottle
 
@@ -88,7 +89,9 @@ class WriteDeadlines:
 class GroupCommit:
     """Queues the writes of all clients, and forms batches of them whenever the log has room for another command."""
 
-    def __init__(self, config: ClusterConfig, replica: Replica, refusals: RefusalSender, lifecycle: Lifecycle) -> None:
+    def __init__(
+        self, config: ClusterConfig, replica: Replica, refusals: RefusalSender, lifecycle: Lifecycle, host: HostPort
+    ) -> None:
         self._events_max, self._limits = config.commit.command_events_max, config.limits
         self._raft, self._machine, self._lifecycle = replica.raft, replica.machine, lifecycle
         self._loop = asyncio.get_running_loop()
@@ -100,7 +103,9 @@ class GroupCommit:
         self.proposer = CommandProposer(config, replica, lifecycle, refusals, self._on_finished)
         self.sweeper = ExpirySweeper(replica, self.proposer)
         self.deadlines = WriteDeadlines(self._queue, self.proposer, config.limits.request_timeout_s, self._tell_drained)
-        self.pacing = WriteThrottle(replica.ledger, self._loop.time, self._queue.small_events_max)
+        self.pacing = WriteThrottle(
+            replica.ledger, self._loop.time, self._queue.small_events_max, host.memory_free_bytes
+        )
         self._throttle_timer: asyncio.TimerHandle | None = None
         # This timer ends the pause that the sealer asks for when it falls behind.
         self._pause_timer: asyncio.TimerHandle | None = None
@@ -114,8 +119,7 @@ class GroupCommit:
         self._is_closed = False
         self._drained: asyncio.Future[None] | None = None
         self._raft.on_role_change.append(self._on_role_change)
-        self._raft.health.refusal = lambda: self.refusal
-        replica.sealer.on_behind = self._pause
+        replica.sealer.on_behind.append(self._pause)
 
     @property
     def refusal(self) -> str:

@@ -5,7 +5,6 @@ told. `Lifecycle` collects the facts from the running node and applies both. A n
 reports its state, and clients compare the clusters (client/live_ledger.py).
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,7 +13,7 @@ from msgspec import Struct
 from raftpay.errors import LedgerClosedError, NotLeaderError
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.replica.replica import Replica
-from raftpay.server.protection import Protection
+from raftpay.server.protection import HostPort, Protection
 
 
 class LedgerFacts(Struct, frozen=True, gc=False):
@@ -110,21 +109,24 @@ RULES: Final = {
 class Lifecycle:
     """Applies `decide_state` and `RULES` to a running node."""
 
-    def __init__(self, replica: Replica, protection: Protection) -> None:
+    def __init__(self, replica: Replica, protection: Protection, host: HostPort) -> None:
         self._raft, self._machine = replica.raft, replica.machine
         self._fence, self._following = protection.fence, protection.following
-        # Returns why this node's host cannot take writes and what to do about it, or "" if it can.
-        self.host_refusal: Callable[[], str] = lambda: ""
-        self._raft.reads.is_fenced = self._is_fenced
+        self._host = host
 
     @property
     def state(self) -> LedgerState:
-        return decide_state(self._collect_facts())
+        return decide_state(self._collect_facts(is_empty=self.is_empty))
 
     @property
     def is_empty(self) -> bool:
         """Whether this node has no data yet, so that its epoch is a default rather than that of its cluster."""
         return self._raft.applied_index <= 1
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether this node, if it leads, must assume that another cluster has newer payments."""
+        return self._fence is not None and self._machine.epoch.is_open and self._fence.is_fenced
 
     @property
     def may_reject_token(self) -> bool:
@@ -138,7 +140,8 @@ class Lifecycle:
         """Raise NotLeaderError or LedgerClosedError unless this node may put a write into the log."""
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        refusal = RULES[self.state].write_refusal
+        # A ready leader has all of the cluster's data, even if full disks have kept it from committing any entry.
+        refusal = RULES[decide_state(self._collect_facts(is_empty=False))].write_refusal
         if cause := self.outage_cause():
             raise LedgerClosedError(f"nothing was written: {cause}")
         if refusal is not None:
@@ -148,7 +151,7 @@ class Lifecycle:
         """Return why the fence or the host keeps an open ledger from taking writes and what to do, or ""."""
         if not self._machine.epoch.is_open:
             return ""
-        return (self._fence is not None and self._fence.refusal) or self.host_refusal()
+        return (self._fence is not None and self._fence.refusal) or self._host.host_refusal()
 
     def may_acknowledge(self) -> bool:
         """Return whether a committed write may be acknowledged, which ends once another cluster may have taken over.
@@ -170,13 +173,12 @@ class Lifecycle:
         if not has_passed_barrier:
             return None
         # A follower learns about the lease from the leader's answer to the barrier.
-        if self._raft.role != "leader" and self._raft.reads.was_fenced:
-            state = LedgerState.FENCED
-        return RULES[state].read_refusal
+        is_fenced = self.is_fenced if self._raft.role == "leader" else self._raft.reads.was_fenced
+        return RULES[LedgerState.FENCED if is_fenced else state].read_refusal
 
-    def _collect_facts(self) -> LedgerFacts:
+    def _collect_facts(self, *, is_empty: bool) -> LedgerFacts:
         raft, fence, epoch = self._raft, self._fence, self._machine.epoch
-        is_leader, is_empty = raft.role == "leader", self.is_empty
+        is_leader = raft.role == "leader"
         if fence is None or epoch.is_copy:
             is_confirmed = True
         elif is_leader:
@@ -192,9 +194,6 @@ class Lifecycle:
             ),
             has_leader_and_data=raft.leader is not None and not is_empty,
             is_open=epoch.is_open,
-            has_lost_lease=is_leader and not is_confirmed and self._is_fenced(),
+            has_lost_lease=is_leader and not is_confirmed and self.is_fenced,
             is_confirmed=is_confirmed,
         )
-
-    def _is_fenced(self) -> bool:
-        return self._fence is not None and self._machine.epoch.is_open and self._fence.is_fenced

@@ -8,8 +8,8 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,13 +17,18 @@ from raftpay import __version__, native
 from raftpay.backup.environment import REAL_ENVIRONMENT, BackupEnvironment
 from raftpay.config import KIB, MIB, ClusterConfig, StandbyConfig
 from raftpay.errors import ConfigError
+from raftpay.indicators import Samples
+from raftpay.ledger import Access
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.server import host_stats
+from raftpay.server.data_watch import DataWatch
 from raftpay.server.protection import Protection
+from raftpay.server.raft_host import ServerRaftHost
 from raftpay.server.rpc_calls import BeginRequest
 from raftpay.server.rpc_server import RpcServer
 from raftpay.server.sampler import Sampler
@@ -40,6 +45,7 @@ if TYPE_CHECKING:
     from raftpay.backup.worker import StoreWorker
     from raftpay.failover.auto_promotion import AutoPromoter
     from raftpay.failover.fence import Fence
+    from raftpay.failover.rejoin import NodeRejoin
     from raftpay.failover.standby import StandbyFollower
     from raftpay.failover.takeover import Takeover
 
@@ -53,11 +59,20 @@ HOLD_VARIABLE: Final = "RAFTPAY_HOLD_UPGRADE"
 _HELD_VERSIONS: Final = {"0.3.0": 4, "0.4.0": 5}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeParts:
-    """The dependencies of a node that the simulator replaces. `watched` wraps the function that starts requests."""
+    """The dependencies of a node that differ between a real machine and the simulator."""
 
-    environment: BackupEnvironment = REAL_ENVIRONMENT
+    environment: BackupEnvironment
+    # This returns how much more memory the process can get, or None if that is unknown.
+    memory_free_bytes: Callable[[], int | None]
+    # This is None on a simulated disk, whose files nobody else can delete.
+    data_watch: DataWatch | None
+    # This is None in the simulator, and if the cluster file has neither [backup] nor [standby].
+    rejoining: "NodeRejoin | None"
+    # True if the cluster file has a [standby] section that no longer applies after a recovery.
+    was_standby: bool
+    # The simulator wraps the function that starts requests, to record them.
     watched: Callable[[BeginRequest], BeginRequest] = lambda begin: begin
 
 
@@ -73,6 +88,8 @@ class Node:
         self.config, self.name = config, name
         self.node_config = config.node(name)
         self.replica, self.raft, self.tls = replica, replica.raft, replica.raft.options.tls
+        self.data_watch, self.rejoining = parts.data_watch, parts.rejoining
+        self._memory_free_bytes = parts.memory_free_bytes
         self.shipping: LogShipper | None = None
         self.fence: Fence | None = None
         self.inheriting: Takeover | None = None
@@ -94,10 +111,17 @@ class Node:
             self.following = standby.StandbyFollower(replica, config.cluster_id, config.standby, parts.environment)
             self.promoting = auto_promotion.AutoPromoter(replica, config.cluster_id, self.following, parts.environment)
         protection = Protection(
-            self.shipping, self.fence, self.inheriting, self.following, self.promoting, parts.environment.lease_clock()
+            shipping=self.shipping,
+            fence=self.fence,
+            inheriting=self.inheriting,
+            following=self.following,
+            promoting=self.promoting,
+            rejoining=self.rejoining,
+            was_standby=parts.was_standby,
+            lease_clock=parts.environment.lease_clock(),
         )
-        self.service = Service(config, name, replica, protection)
-        self.rpc_server = RpcServer(config.limits, parts.watched(self.service.begin))
+        self.service = Service(config, name, replica, protection, self)
+        self.rpc_server = RpcServer(config.limits, parts.watched(self.service.begin), self._access_list)
         self._opened = opened.pop_all()
 
     @classmethod
@@ -108,11 +132,13 @@ class Node:
         *,
         clock_ns: Callable[[], int] = time.time_ns,
         sizes: WindowSizes = _SIZES,
+        watches_files: bool = True,
     ) -> "Node":
         """Open the data directory, listen to peers and clients, and take part in the cluster.
 
         `clock_ns` returns nanoseconds since the epoch. `sizes` sets the sizes of history segments, and must always be
-        the same on all nodes; only tests change it.
+        the same on all nodes; only tests change it. Tests that remove files on purpose turn off `watches_files`
+        (data_watch.py).
 
         Raises ConfigError (a port is taken) and StorageError (the data directory belongs to another node, is in use or
         is corrupt), after closing everything that was opened.
@@ -122,6 +148,7 @@ class Node:
             directory = DataDirectory.open(node_config.data, cluster_id=config.cluster_id, node_name=name)
             opened.callback(directory.close)
             was_standby = config.standby is not None and not may_be_standby(directory.disk)
+            as_written = config
             if not may_be_standby(directory.disk):
                 config = replace(config, standby=None)
             elif config.standby is None and config.backup and is_standby_of(directory.disk, config.backup.target):
@@ -130,11 +157,16 @@ class Node:
             opened.callback(replica.close)
             replica.archive.open_max += spare_files(config.limits.connections_max)
             replica.join(options, RaftParts(clock_ns=clock_ns))
-            node = cls(config, name, replica, NodeParts(), opened)
-            node.service.epochs.was_standby = was_standby
+            parts = NodeParts(
+                environment=REAL_ENVIRONMENT,
+                memory_free_bytes=host_stats.memory_free_bytes,
+                data_watch=opened.enter_context(closing(DataWatch(replica))) if watches_files else None,
+                rejoining=_make_rejoin(replica, as_written, name),
+                was_standby=was_standby,
+            )
+            node = cls(config, name, replica, parts, opened)
         try:
             node.sampler = Sampler(node_config.data, node.raft, node.service, node.rpc_server.refused)
-            node.service.samples = node.sampler.samples
             node._leave_earlier_targets()
             await node.take_part()
             if node.shipping is not None:
@@ -147,9 +179,12 @@ class Node:
 
     async def take_part(self) -> None:
         """Listen to peers and clients, then start the backup and standby tasks. Raises ConfigError for a busy port."""
-        await self.replica.start()
+        service = self.service
+        await self.replica.start(ServerRaftHost(self.replica, self.fence, service.lifecycle, service.group_commit))
         address = self.node_config.client_listen or self.node_config.client
-        await self.rpc_server.start(address, self.tls, access=lambda: self.replica.ledger.access)
+        await self.rpc_server.start(address, self.tls)
+        if self.data_watch is not None:
+            self.data_watch.start()
         if self.shipping is not None:
             self.shipping.start()
         if self.fence is not None:
@@ -158,6 +193,18 @@ class Node:
             self.following.start()
         if self.promoting is not None:
             self.promoting.start(self.service.epochs.open_automatically)
+
+    def host_refusal(self) -> str:
+        return "" if self.data_watch is None else self.data_watch.refusal()
+
+    def memory_free_bytes(self) -> int | None:
+        return self._memory_free_bytes()
+
+    def samples(self, after_s: float) -> Samples:
+        return Samples(0.0, "", []) if self.sampler is None else self.sampler.samples(after_s)
+
+    def _access_list(self) -> Mapping[str, Access]:
+        return self.replica.ledger.access
 
     def _leave_earlier_targets(self) -> None:
         backup = None if self.replica.machine.epoch.is_copy else self.config.backup
@@ -215,7 +262,8 @@ class Node:
         await self.service.reads.close()
         self.service.group_commit.abandon()
         await self.rpc_server.stop()
-        for task in (self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.sampler):
+        tasks = self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.rejoining, self.sampler
+        for task in tasks:
             if task is not None:
                 await task.stop()
         for worker in self._leaving:
@@ -227,6 +275,14 @@ class Node:
         """Wait until the Raft engine stops after a fatal error, and return it. On a healthy node this never returns."""
         # Cancelling this wait must not cancel `failure`, or the engine would believe that it has stopped.
         return await asyncio.shield(self.raft.failure)
+
+
+def _make_rejoin(replica: Replica, config: ClusterConfig, name: str) -> "NodeRejoin | None":
+    if config.backup is None and config.standby is None:
+        return None
+    from raftpay.failover import rejoin  # noqa: PLC0415 - slow to load
+
+    return rejoin.NodeRejoin(replica, config, name)
 
 
 def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOptions:

@@ -21,8 +21,6 @@ from typing import Any, Final
 from raftpay.config import ClusterConfig, address_complaint
 from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
 from raftpay.log import BackgroundHandler, log_line, log_through
-from raftpay.server.data_watch import DataWatch
-from raftpay.server.host_stats import memory_free_bytes
 from raftpay.server.node import Node
 from raftpay.storage.directory import DirectorySwap
 from raftpay.storage.directory_watch import check_files_are_back
@@ -178,8 +176,6 @@ async def _run_once(
     loop = asyncio.get_running_loop()
     DirectorySwap(config.node(name).data).finish()
     check_files_are_back(config.node(name).data)
-    if may_rejoin := config.backup is not None or config.standby is not None:
-        from raftpay.failover.rejoin import NodeRejoin  # noqa: PLC0415 - slow to load
     if metrics := config.node(name).metrics:
         # Import this before the node starts, because the slow import would otherwise stall its event loop.
         from raftpay.server.monitoring import HealthPort  # noqa: PLC0415
@@ -189,14 +185,10 @@ async def _run_once(
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
     if hung_up.is_set():
         _reload(node)
-    stops = [stop]
-    async with contextlib.AsyncExitStack() as opened:
+    stops = [stop] if node.rejoining is None else [stop, node.rejoining.restart]
+    with contextlib.ExitStack() as opened:
         if metrics:
             port = opened.enter_context(contextlib.closing(HealthPort(node, metrics)))
-        if may_rejoin:
-            node.service.epochs.rejoining = rejoining = NodeRejoin(node.replica, config, name)
-            opened.push_async_callback(rejoining.stop)
-            stops.append(rejoining.restart)
         error = await _serve(node, stops, broken)
     loop.add_signal_handler(signal.SIGHUP, hung_up.set)
     if error is None:
@@ -219,29 +211,23 @@ async def _serve(
 
     After an error the caller must still close the node.
     """
-    try:
-        watch = DataWatch(node.replica)
-    except StorageError as error:
-        return error
-    with contextlib.closing(watch):
-        node.service.lifecycle.host_refusal = watch.refusal
-        node.service.group_commit.pacing.memory_free_bytes = memory_free_bytes
-        notify_systemd_started(asyncio.get_running_loop())
-        failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
-        ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: the results differ in type.
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        failed.cancel()
-        # Deleted files may first show up as some other error. The data watch finds the real cause, and also keeps the
-        # node from restarting without the files.
-        if (lost := watch.look()) is not None:
-            if not failure.done():
-                node.raft.fail(lost)
-            return lost
-        for end in (broken, failure):
-            if end.done():
-                return end.result()
-        await node.stop()
-        return None
+    assert node.data_watch is not None
+    notify_systemd_started(asyncio.get_running_loop())
+    failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
+    ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: the results differ in type.
+    await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+    failed.cancel()
+    # Deleted files may first show up as some other error. The data watch finds the real cause, and also keeps the
+    # node from restarting without the files.
+    if (lost := node.data_watch.look()) is not None:
+        if not failure.done():
+            node.raft.fail(lost)
+        return lost
+    for end in (broken, failure):
+        if end.done():
+            return end.result()
+    await node.stop()
+    return None
 
 
 def _reload(node: Node) -> None:

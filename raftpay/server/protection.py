@@ -1,16 +1,28 @@
-"""The interfaces through which request handling uses the backup, the fence and the standby.
+"""The interfaces through which request handling uses the backup, the fence, the standby and the node's machine.
 
-The packages backup and failover implement them. A node imports those packages only if its cluster file needs them,
-because their libraries are slow to load.
+`Node` implements `HostPort`, and the packages backup and failover implement the others. A node imports those packages
+only if its cluster file needs them, because their libraries are slow to load.
 """
 
 from dataclasses import dataclass
 from typing import Protocol
 
+from raftpay.indicators import Samples
 from raftpay.lease_clock import LeaseClock
 from raftpay.protocol import ArmStandby, FollowingInfo, Predecessor, Rejoin, ShippingInfo
 from raftpay.protocol.recovery import ArmingInfo, RejoinState
 from raftpay.protocol.relays import ClusterLease
+
+
+class HostPort(Protocol):
+    def host_refusal(self) -> str:
+        """Return why this node's data directory keeps it from taking writes and what to do, or "" if it does not."""
+
+    def memory_free_bytes(self) -> int | None:
+        """Return how much more memory the process can get, or None if that is unknown."""
+
+    def samples(self, after_s: float) -> Samples:
+        """Return the node's indicators after the given time."""
 
 
 class BackupPort(Protocol):
@@ -86,4 +98,8 @@ class Protection:
     # The next two parts are None if the cluster file has no [standby] section.
     following: StandbyPort | None
     promoting: PromotionPort | None
+    # This is None if the cluster file has neither section.
+    rejoining: RejoinPort | None
+    # True if the cluster file has a [standby] section that no longer applies after a recovery.
+    was_standby: bool
     lease_clock: LeaseClock

@@ -36,7 +36,7 @@ from raftpay.server.callers import LOCAL, with_current_rights
 from raftpay.server.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
-from raftpay.server.protection import Protection, RejoinPort, TakeoverPort
+from raftpay.server.protection import Protection, TakeoverPort
 from raftpay.server.reads import LinearizableReads
 from raftpay.server.requests import check_rows, check_single_request, heavy_kib
 
@@ -124,10 +124,7 @@ class EpochOperations:
         self._epoch_changer, self._reads, self._refusals = epoch_changer, reads, refusals
         self._inheriting, self._following = protection.inheriting, protection.following
         self._promoting = protection.promoting
-        # The node's process sets this, because rejoining ends with a restart of the node.
-        self.rejoining: RejoinPort | None = None
-        # The node sets this if its cluster file has a [standby] section that no longer applies after a recovery.
-        self.was_standby = False
+        self._rejoining, self._was_standby = protection.rejoining, protection.was_standby
         # This keeps running tasks alive: asyncio holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -219,7 +216,7 @@ class EpochOperations:
             call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
         elif self._machine.epoch.is_open:
             call.answer((self._ledger.time, 0))
-        elif self.was_standby and request.accepts_loss:
+        elif self._was_standby and request.accepts_loss:
             self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
         elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
@@ -238,9 +235,9 @@ class EpochOperations:
         )
 
     def rejoin(self, call: Call, request: Rejoin) -> None:
-        if self.rejoining is None:
+        if self._rejoining is None:
             raise ProtocolError("its cluster file has neither [backup] nor [standby], so there is nothing to follow")
-        self._start_task(call, self.rejoining.rejoin(request), call.answer)
+        self._start_task(call, self._rejoining.rejoin(request), call.answer)
 
     def _start_task(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
         """Await `work`, which talks to the backup target, in a task. Pass its result to `then`, or refuse the call."""

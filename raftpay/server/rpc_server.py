@@ -314,10 +314,12 @@ class _Connection(asyncio.Protocol):
 class RpcServer:
     """Accepts client connections and passes their requests to `begin`, which must answer each call once.
 
+    `access` returns the access list. While that is empty, every client needs a certificate.
+
     `refused` counts refused requests by error code. The sampler clears it every second.
     """
 
-    def __init__(self, limits: LimitsConfig, begin: BeginRequest) -> None:
+    def __init__(self, limits: LimitsConfig, begin: BeginRequest, access: Callable[[], Mapping[str, Access]]) -> None:
         self.limits = limits
         self.begin = begin
         self.refused: Counter[str] = Counter()
@@ -327,22 +329,17 @@ class RpcServer:
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
         self.tls: NodeTls | None = None
-        self._access: Callable[[], Mapping[str, Access]] = dict
+        self._access = access
         self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
         # These clients were paused for sending a lot of data, and resume in this order.
         self._throttled: deque[_Connection] = deque()
         self._hang_ups = LogThrottle()
         self._check_timer: asyncio.TimerHandle | None = None
 
-    async def start(
-        self, address: str, tls: NodeTls | None = None, *, access: Callable[[], Mapping[str, Access]] = dict
-    ) -> None:
-        """Listen on "host:port". Raises ConfigError if the port is not available.
-
-        `access` returns the access list. While that is empty, every client needs a certificate.
-        """
-        self._access, self.tls = access, tls
-        context = None if tls is None else lambda: tls.accepting_tokens if access() else tls.accepting_clients
+    async def start(self, address: str, tls: NodeTls | None) -> None:
+        """Listen on "host:port". Raises ConfigError if the port is not available."""
+        self.tls = tls
+        context = None if tls is None else lambda: tls.accepting_tokens if self._access() else tls.accepting_clients
         self._listener = await listen(self.connect, address, key="client", tls=context)
         self._check_clients()
 

@@ -25,7 +25,6 @@ from raftpay.errors import (
     Rejected,
     TooLargeError,
 )
-from raftpay.indicators import Samples
 from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
 from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
@@ -52,7 +51,7 @@ from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.limited_writes import LimitedWrites
-from raftpay.server.protection import Protection
+from raftpay.server.protection import HostPort, Protection
 from raftpay.server.query_replies import LookupReply, strip_lineage, with_lineage
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.recovery_operations import EpochOperations, LossOperations
@@ -101,29 +100,28 @@ class OperationHandler(NamedTuple):
 
 
 class Service:
-    """Checks and dispatches all requests of the node called `name`, and owns the objects that handle them.
+    """Checks and dispatches all requests of the node called `name`, and owns the objects that handle them."""
 
-    `samples` returns the node's indicators after a given time. A simulated node has none.
-    """
-
-    def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
+    def __init__(
+        self, config: ClusterConfig, name: str, replica: Replica, protection: Protection, host: HostPort
+    ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         raft, self._machine = replica.raft, replica.machine
-        self.lifecycle = Lifecycle(replica, protection)
+        self._host = host
+        self.lifecycle = Lifecycle(replica, protection, host)
         self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
         self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for)
-        self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle)
+        self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle, host)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
         self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, _changes))
         self.epochs = EpochOperations(
             config, replica, self.epoch_changer, self.reads, self._refusals, protection=protection
         )
-        self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         self.after_loss = LossOperations(replica, self.group_commit)
         self.relays = RelayOperations(replica, self.group_commit, protection.fence)
-        self.automation = AutomationOperations(replica, self.group_commit, protection.fence)
+        self.automation = AutomationOperations(replica, self.group_commit)
         self.admin = AdminOperations(config, replica, self.group_commit, self.epoch_changer, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
@@ -404,7 +402,7 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
     Operations.set_day_offset: OperationHandler(lambda s, *a: s.admin.set_day_offset(*a), _ALL),
     Operations.state_digest: OperationHandler(Service._state_digest, _NONE),
     Operations.status: OperationHandler(Service._status, _NONE),
-    Operations.indicators: OperationHandler(lambda s, call, request: call.answer(s.samples(request.after_s)), _NONE),
+    Operations.indicators: OperationHandler(lambda s, call, q: call.answer(s._host.samples(q.after_s)), _NONE),
     Operations.members: OperationHandler(lambda s, call, _: call.answer(s.reporter.members()), _NONE),
     Operations.found: OperationHandler(lambda s, *a: s.admin.found(*a), _ALL, is_guarded=False),
     Operations.opening: OperationHandler(lambda s, *a: s.epochs.opening(*a), _ALL),

@@ -222,9 +222,15 @@ class WriteThrottle:
     `memory_free_bytes` returns how much more memory the process can get, or None if that is unknown.
     """
 
-    def __init__(self, ledger: Ledger, clock: Callable[[], float], small_events_max: int) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        clock: Callable[[], float],
+        small_events_max: int,
+        memory_free_bytes: Callable[[], int | None],
+    ) -> None:
         self._ledger, self._clock, self._small_events_max = ledger, clock, small_events_max
-        self.memory_free_bytes: Callable[[], int | None] = lambda: None
+        self._memory_free_bytes = memory_free_bytes
         # This counts the metadata bytes that each caller has added in the current second, which ends at _renewal_s.
         self._spent: Counter[str] = Counter()
         self._renewal_s = 0.0
@@ -261,7 +267,7 @@ class WriteThrottle:
     def complaint(self, heavy_kib: int) -> str:
         """Return why the leader lacks the memory for a request with this much metadata, or "" if it has enough."""
         needed = _RESERVE_BYTES + _COPIES * heavy_kib * KIB
-        if heavy_kib < _MUCH_KIB or (free := self.memory_free_bytes()) is None or free >= needed:
+        if heavy_kib < _MUCH_KIB or (free := self._memory_free_bytes()) is None or free >= needed:
             return ""
         return (
             f"this request stores {heavy_kib} KiB of metadata, for which the leader needs {needed // MIB} MiB of free "

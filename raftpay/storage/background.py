@@ -22,6 +22,13 @@ _END: Final = object()
 Steps = Iterator[None]
 # A callback that runs on the event loop when work has ended. It gets the error that stopped the work, or None.
 StepsDone = Callable[[StorageError | None], None]
+# A function that calls a `StepsDone` callback with its argument, and decides what an exception in it does.
+StepsGuard = Callable[[StepsDone, StorageError | None], None]
+
+
+def call_unguarded(done: StepsDone, error: StorageError | None) -> None:
+    """Call `done` directly. This is the guard for a worker whose callbacks do not touch the Raft engine."""
+    done(error)
 
 
 class StepRunner(Protocol):
@@ -39,18 +46,19 @@ StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
 
 
 class BackgroundWorker:
-    """Queues all long work of one node. `rate_bytes_s` limits the speed of `read`, and 0 means no limit."""
+    """Queues all long work of one node. `rate_bytes_s` limits the speed of `read`, and 0 means no limit.
 
-    def __init__(self, disk: Disk, runner: StepRunner, rate_bytes_s: float) -> None:
-        self._disk, self._runner, self.rate_bytes_s = disk, runner, rate_bytes_s
+    Every `done` callback is called through `guard`. A replica's guard stops the node if the callback raises.
+    """
+
+    def __init__(self, disk: Disk, runner: StepRunner, rate_bytes_s: float, guard: StepsGuard) -> None:
+        self._disk, self._runner, self.rate_bytes_s, self._guard = disk, runner, rate_bytes_s, guard
         # How many bytes `read` has read so far.
         self.read_bytes = 0
-        # Wraps each call of a `done` callback. RaftNode sets it, so that an exception in `done` stops the node.
-        self.guard: Callable[[StepsDone, StorageError | None], None] = lambda done, error: done(error)
 
     def run(self, steps: Steps, done: StepsDone) -> None:
         """Run the steps when all earlier work is done, then call `done` on the event loop."""
-        self._runner.submit(steps, lambda error: self.guard(done, error))
+        self._runner.submit(steps, lambda error: self._guard(done, error))
 
     async def finish(self, steps: Steps) -> StorageError | None:
         """Run the steps and return the error that stopped them, or None."""

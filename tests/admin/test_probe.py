@@ -19,7 +19,7 @@ def test_no_node_is_ready_while_the_leader_takes_no_payments(in_process_nodes, t
             for address in addresses:
                 assert await asyncio.to_thread(partial(wait_for, readiness_problem, address, deadline_s=20)) == ""
 
-            leader.service.lifecycle.host_refusal = lambda: "why"
+            leader.host_refusal = lambda: "why"
 
             for address in addresses:
                 said = await asyncio.to_thread(partial(readiness_problem, address, timeout_s=20))

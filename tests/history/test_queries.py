@@ -294,7 +294,7 @@ def test_a_lookup_file_that_is_not_the_segments_own_is_made_again(harm: str) -> 
     pair.seal(3, 200)
     names = sorted(f"index/{name}" for name in pair.disk.list("index") if name.endswith(".lookup"))
     told: list[str] = []
-    pair.archive.on_repaired = told.append
+    pair.archive.on_repaired.append(told.append)
     other = pair.disk.open(names[1])
     data = other.pread(other.size(), 0)
     pair.disk.remove(names[0])
@@ -313,7 +313,7 @@ def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
     pair = SideBySide(Random(4))
     pair.seal(3, 200)
     told: list[str] = []
-    pair.archive.on_repaired = told.append
+    pair.archive.on_repaired.append(told.append)
     for name in pair.disk.list("index"):
         if name.endswith(".lookup"):
             pair.disk.flip_bit(f"index/{name}", 4096 + 50)

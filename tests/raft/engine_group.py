@@ -24,7 +24,7 @@ from raftpay.raft.messages import Message
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
-from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore, StateFile
@@ -50,6 +50,29 @@ def simulated_clock() -> Iterator[Clock]:
         yield clock
     finally:
         syncobj.monotonicTime = real
+
+
+@dataclass
+class PlainHost:
+    """The host of a node that has no ledger and no backup. A test may change its two answers about spares."""
+
+    is_paused: bool = False
+    peers_have_seen_target: bool = True
+
+    def is_fenced(self) -> bool:
+        return False
+
+    def is_refusing_writes(self) -> bool:
+        return False
+
+    def has_seen_target(self) -> bool | None:
+        return None
+
+    def has_peer_seen_target(self, peer: str) -> bool:
+        return self.peers_have_seen_target
+
+    def is_automation_paused(self) -> bool:
+        return self.is_paused
 
 
 @dataclass
@@ -129,7 +152,7 @@ class Lab:
         **options: object,
     ) -> None:
         self._command_version, self._options = command_version, options
-        self.snapshot_options = snapshots
+        self.snapshot_options, self.host = snapshots, PlainHost()
         # Beside the loop; a test may put another in its place, which does it later.
         self.run_steps = run_at_once
         random.seed(seed)
@@ -219,6 +242,7 @@ class Lab:
             snapshots=snapshots,
             rng=self._timeouts,
         )
+        engine.start(self.host)
         self.members[name] = Member(name, disk, journal, engine, files, applied, snapshots)
         return self.members[name]
 
@@ -232,7 +256,7 @@ class Lab:
         store = SnapshotStore.open(disk, CLUSTER)
         restore_state_machine(files.journal, store, machine)
         return Snapshotter(
-            SnapshotParts(store, machine, BackgroundWorker(disk, self, 1), self.snapshot_options),
+            SnapshotParts(store, machine, BackgroundWorker(disk, self, 1, call_unguarded), self.snapshot_options),
             files,
             members=lambda index: self.members[name].engine.log.members_at(index),
             install=lambda info, become: self.members[name].engine.install(info, become),

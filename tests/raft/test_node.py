@@ -22,6 +22,7 @@ from raftpay.raft.messages import FileFetch, HealthStats
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
+from tests.raft.engine_group import PlainHost
 from tests.raft.test_transport import free_addresses
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
@@ -56,7 +57,7 @@ class Member:
         self.journal = Journal.open(self.directory.disk, JournalOptions(cluster_id="c", first_segment_bytes=64 * 1024))
         hard_state = HardStateFile.open(self.directory.disk, cluster_id="c")
         self.raft = RaftNode(self.options, self.journal, hard_state, self.machine)
-        await self.raft.start()
+        await self.raft.start(PlainHost())
 
     async def stop(self) -> None:
         await self.raft.stop()
@@ -332,6 +333,20 @@ def test_an_entry_that_cannot_be_applied_stops_the_member(tmp_path: Path) -> Non
         failure = await leader.raft.failure
         assert isinstance(failure, EngineStoppedError)
         assert "could not be applied: poison" in str(failure)
+        with pytest.raises(NotLeaderError):
+            leader.raft.propose(b"money")
+
+    with_group(tmp_path, test)
+
+
+def test_a_broken_invariant_stops_the_node(tmp_path: Path) -> None:
+    async def test(group: Group) -> None:
+        leader = await group.leader()
+
+        leader.raft._engine.state.commit_index = 1000
+
+        failure = await leader.raft.failure
+        assert isinstance(failure, AssertionError)
         with pytest.raises(NotLeaderError):
             leader.raft.propose(b"money")
 

@@ -115,15 +115,15 @@ def test_all_other_voters_must_be_in_touch(clock):
     assert voters(lab, "n1") == [*FIRST, "n5", "n6"]
 
 
-@pytest.mark.parametrize("hook", ["is_paused", "has_seen_target"])
+@pytest.mark.parametrize("hook", ["is_paused", "peers_have_seen_target"])
 def test_a_pause_and_an_unseen_target_hold_it_back_while_they_last(clock, hook):
     lab = cluster(clock)
-    setattr(leader(lab).spares, hook, lambda *_: hook == "is_paused")
+    setattr(lab.host, hook, hook == "is_paused")
     lab.kill("n3")
     wait(lab, AFTER_S + 1)
     assert voters(lab, "n1") == FIRST
 
-    setattr(leader(lab).spares, hook, lambda *_: hook != "is_paused")
+    setattr(lab.host, hook, hook != "is_paused")
     wait(lab, 0.5)
     assert voters(lab, "n1") == ["n1", "n2", "n4"]
 
@@ -283,7 +283,7 @@ def test_older_releases_never_lead_a_spare(clock):
 
 def _ignoring(hook, value):
     def decide(right, spares, members):
-        setattr(spares, hook, lambda *_: value)
+        setattr(spares._host, hook, value)
         return right(spares, members)
 
     return Around(
@@ -312,7 +312,7 @@ WITHOUT = {
     "of this term": (Around(SparePolicy.look, _since_the_start), test_a_new_leader_counts_from_zero),
     "the other voters": (Around(SparePolicy._decide, _heedless), test_all_other_voters_must_be_in_touch),
     "the pause": _ignoring("is_paused", False),
-    "the target": _ignoring("has_seen_target", True),
+    "the target": _ignoring("peers_have_seen_target", True),
     "a current spare": (Returns(SparePolicy._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
     "zones": (
         Returns(SparePolicy._gives_majority, False),

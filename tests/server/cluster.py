@@ -140,7 +140,7 @@ class Cluster:
     async def start(self, *names: str, **options: Any) -> None:  # Any: Node.start's own
         """Start nodes; the first time that all run, the cluster is founded."""
         for name in names or tuple(self.config.nodes):
-            self.nodes[name] = await Node.start(self.config, name, **options)
+            self.nodes[name] = await Node.start(self.config, name, **{"watches_files": False, **options})
         if self._is_new and self.nodes.keys() == self.config.nodes.keys():
             self._is_new = False
             if not self._is_founded:

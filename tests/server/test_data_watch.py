@@ -2,11 +2,10 @@
 
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from raftpay.ledger import Transfer
-from raftpay.server.data_watch import DataWatch
 from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
 from tests.server.test_scrubbing import IDLE, RunCluster, begin
 from tests.server.test_sealing import results_of, sealed
@@ -16,13 +15,9 @@ from tests.server.test_sealing import results_of, sealed
 async def watched(run_cluster: RunCluster) -> AsyncIterator[tuple[Cluster, Client]]:
     """A cluster with sealed history, whose nodes are watched as `raftpay node run` has them."""
     async with run_cluster(STEADY + IDLE, start=False) as cluster:
-        client = await begin(cluster)
+        client = await begin(cluster, watches_files=True)
         await until(sealed(cluster, 4))
-        with ExitStack() as watches:
-            for node in cluster.nodes.values():
-                watch = watches.enter_context(closing(DataWatch(node.replica)))
-                node.service.lifecycle.host_refusal = watch.refusal
-            yield cluster, client
+        yield cluster, client
 
 
 def test_leader_and_followers_stop_without_their_journals(run_cluster: RunCluster) -> None:

@@ -64,7 +64,7 @@ def refunds(name, count, flags=0):
 
 def test_a_full_node_takes_connections_from_the_caller_that_has_most():
     async def scenario():
-        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None)
+        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None, dict)
         for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
             connect(rpc_server, caller)
 
@@ -81,7 +81,7 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
             begun.append(call.caller.name)
             time.sleep(TURN_BUDGET_S)
 
-        rpc_server = RpcServer(LimitsConfig(), begin)
+        rpc_server = RpcServer(LimitsConfig(), begin, dict)
         for caller in [GREEDY] * 5 + [MODEST]:
             connect(rpc_server, caller).data_received(encode_request(1, "status", []))
 
@@ -126,7 +126,7 @@ def test_a_caller_that_fills_the_write_queue_neither_keeps_another_out_nor_goes_
 
 def test_a_caller_rests_after_a_slow_command_only_if_others_write():
     now_s, large, small = 100.0, write_of(GREEDY, 20), write_of(GREEDY)
-    pacing = WriteThrottle(Ledger(), lambda: now_s, small_events_max=10)
+    pacing = WriteThrottle(Ledger(), lambda: now_s, small_events_max=10, memory_free_bytes=lambda: None)
     pacing.ended([large], 0.6)
     assert not pacing.held([large])
 
@@ -166,7 +166,7 @@ def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluste
             leader.replica.sealer.look()
             assert ((await one.result(shared))[1], (await other.result(inherited))[1]) == (bytes(1), bytes(200))
 
-            commit.pacing.memory_free_bytes = lambda: 130 * MIB
+            leader._memory_free_bytes = lambda: 130 * MIB
             code, message = await one.refusal("create_transactions", payroll("third"))
             assert (code, "it has 130" in message) == ("overloaded", True)
 

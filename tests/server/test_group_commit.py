@@ -340,7 +340,8 @@ def test_while_sealing_is_behind_a_few_payments_and_all_reads_pass(run_cluster: 
             bulk, client = await cluster.client(leader), await cluster.client(leader)
             await client.create_accounts("alice", "bob")
 
-            leader.replica.sealer.on_behind(2.0)
+            for listener in leader.replica.sealer.on_behind:
+                listener(2.0)
             large = bulk.send_transfers(*(payment(f"b{i}") for i in range(3)))
             for id_ in ("t1", "t2"):
                 assert (await client.result(client.send_transfers(payment(id_))))[1] == b"\0"

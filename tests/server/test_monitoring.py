@@ -68,7 +68,7 @@ def test_a_node_is_alive_throughout_and_ready_only_while_the_cluster_takes_payme
                 assert "raftpay_commit_duration_seconds_count 3.0" in text
                 assert "alice" not in text
 
-                leader.service.lifecycle.host_refusal = lambda: "/secret/path was deleted"
+                leader.host_refusal = lambda: "/secret/path was deleted"
                 for port in ports.values():
                     status, text = await answer_with(port, "/ready", "the leader takes no payments")
                     assert (status, "secret" in text) == (503, False)

@@ -73,7 +73,7 @@ class LedgerFixture:
         self.ledger = Ledger(SealedFiles(self.archive), sizes=sizes)
         self.machine, self.index, self.made = LedgerStateMachine(self.ledger), 0, 0
         self.jobs: list[DiskJob] = []
-        self.machine.on_job = self.jobs.append
+        self.machine.join(self)
         accounts = [Account(id_, "EUR") for id_ in ("sleeper", *(f"a{number}" for number in range(8)))]
         self.ledger.apply(Command(1, [CreateAccounts(accounts)]))
         while self.made < made:
@@ -82,6 +82,12 @@ class LedgerFixture:
             for _ in self.archive.seal(newest.rows()):
                 continue
             self.ledger.drop_before(min(newest.number + 1, dropped))
+
+    def try_pause_for_sealing(self) -> bool:
+        return False
+
+    def run_disk_job(self, job: DiskJob) -> None:
+        self.jobs.append(job)
 
     def new(self, count: int, flags: int = 0) -> list[Transfer]:
         self.made += count

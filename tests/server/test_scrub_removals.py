@@ -14,7 +14,7 @@ from raftpay.raft.file_transfer import FileTransfers
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
 from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
-from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
 
@@ -34,7 +34,7 @@ class Desk:
         self.at, self.meanwhile = at, meanwhile
         self.files = FileTransfers(self.journal, self.disk, SnapshotOptions(), lambda _peer, _message: None, list)
         self.commit_index = 30
-        background = BackgroundWorker(self.disk, self, 1 << 30)
+        background = BackgroundWorker(self.disk, self, 1 << 30, call_unguarded)
         self.failures: list[Exception] = []
         self.snapshots = Snapshotter(
             SnapshotParts(

@@ -60,8 +60,10 @@ async def mended(node: Node, count: int = 1) -> None:
     assert node.replica.scrubber.report.found == node.replica.scrubber.report.repaired
 
 
-async def begin(cluster: Cluster, payments: int = 400, sizes: WindowSizes = SIZES) -> Client:
-    await cluster.start(sizes=sizes)
+async def begin(
+    cluster: Cluster, payments: int = 400, sizes: WindowSizes = SIZES, *, watches_files: bool = False
+) -> Client:
+    await cluster.start(sizes=sizes, watches_files=watches_files)
     client = await cluster.client(await cluster.leader())
     await client.create_accounts("alice", "bob")
     await pay(client, 0, payments)

@@ -30,7 +30,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.sealer import Sealer
 from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
-from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from tests.raft.engine_group import run_at_once
 from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
 
@@ -303,8 +303,14 @@ class LedgerFixture:
         self.waiting: list[tuple[Steps, StepsDone]] = []
         self.is_put_off = False
         self.rests: list[float] = []
-        self.sealer = Sealer(self.ledger, self.archive, BackgroundWorker(self.disk, self, 1), lambda: self.now_s)
-        self.sealer.on_behind = self.rests.append
+        self.sealer = Sealer(
+            self.ledger,
+            self.archive,
+            BackgroundWorker(self.disk, self, 1, call_unguarded),
+            lambda: self.now_s,
+            lambda: None,
+        )
+        self.sealer.on_behind.append(self.rests.append)
         self.apply(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]))
 
     def apply(self, request: CreateAccounts | CreateTransfers) -> None:

@@ -180,7 +180,7 @@ class KeyIndex(RunSet):
 
         found, unread, newly_damaged = yield from self._read_cache.do(ask_all)
         if newly_damaged or unread:
-            self.on_damaged(sum(len(run.segments) for run in unread))
+            self.report_damaged(sum(len(run.segments) for run in unread))
         for run in unread:
             for number in run.segments:
                 found += yield from as_disk_job(partial(self._ask_segment, ask, number))

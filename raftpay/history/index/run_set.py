@@ -54,10 +54,10 @@ class RunSet(ABC):
         self.runs: tuple[IndexRun, ...] = ()
         # The names of the runs that must be rebuilt.
         self.damaged: set[str] = set()
-        # A read that meets a damaged run calls this with the number of segments that it must search directly.
-        self.on_damaged: Callable[[int], None] = lambda segments: None
-        # This is called with the name of a run that a read found damaged, once the run has been rebuilt.
-        self.on_repaired: Callable[[str], None] = lambda name: None
+        # Each of these is called when a read meets a damaged run, with the number of segments to search directly.
+        self.on_damaged: list[Callable[[int], None]] = []
+        # Each of these is called with the name of a run that a read found damaged, once the run has been rebuilt.
+        self.on_repaired: list[Callable[[str], None]] = []
         # Runs that were loaded but follow a gap wait here, keyed by their first segment, until the gap is filled.
         self._waiting: dict[int, RunHeader] = {}
         # `_tasks` has the unfinished merges and rebuilds with their segments, the most urgent last. `_deferred` has the
@@ -72,6 +72,11 @@ class RunSet(ABC):
         """The number of segments that the index covers."""
         runs = self.runs
         return runs[-1].segments.stop if runs else 0
+
+    def report_damaged(self, segments: int) -> None:
+        """Tell the listeners that a read has met a damaged run, and must search this many segments directly."""
+        for listener in self.on_damaged:
+            listener(segments)
 
     def close(self) -> None:
         """Close the files and abandon unfinished merges. The next startup removes their temporary files."""
@@ -237,7 +242,8 @@ class RunSet(ABC):
             self.damaged.discard(run.name)
         if run.name in self._found_in_use:
             self._found_in_use.discard(run.name)
-            self.on_repaired(run.name)
+            for listener in self.on_repaired:
+                listener(run.name)
 
     def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
         """Build the run for the segments `span` from the segments themselves, and add its header to `heads`."""

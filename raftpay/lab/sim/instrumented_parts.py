@@ -121,7 +121,7 @@ class WatchedRaft(RaftNode):
         return max(promise.index, min(match_index, self.commit_index))
 
     def watch_asides(self, on_step_aside: Callable[[], None]) -> None:
-        self._handover.on_step_aside = on_step_aside
+        self._handover.on_step_aside.append(on_step_aside)
 
     def _successors(self, lacking_max: int) -> list[str]:
         return [self.successor()] if self.successor() else super()._successors(lacking_max)

@@ -277,7 +277,14 @@ class SimNode:
         if site.has_own_clocks:
             environment = replace(environment, clock_ns=lambda: max(0, site.route.clock_ns() + self.wall_offset_ns))
         watch = partial(record_requests, world.history, state=state, is_altered=lambda: self.altered_row is not None)
-        parts = NodeParts(environment, watch)
+        parts = NodeParts(
+            environment=environment,
+            memory_free_bytes=lambda: None,
+            data_watch=None,
+            rejoining=None,
+            was_standby=False,
+            watched=watch,
+        )
         return Node(config, self.name, process.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:

@@ -102,13 +102,17 @@ class LedgerTables:
         # the transaction whose legs are being added. Each is "" if there is none.
         self.caller = self.prefix = self.transaction_id = ""
         self.steps = 0
-        self.on_progress: Callable[[], None] = lambda: None
+        self.on_progress: list[Callable[[], None]] = []
 
     def step(self) -> None:
-        """Count one unit of work, and periodically call `on_progress`. The count is not replicated state."""
+        """Count one unit of work, and periodically report progress. The count is not replicated state."""
         self.steps += 1
         if not self.steps % _STEPS_PER_PROGRESS:
-            self.on_progress()
+            self.report_progress()
+
+    def report_progress(self) -> None:
+        for listener in self.on_progress:
+            listener()
 
     def begin_request(self, caller: str) -> None:
         """Set the caller whose request is applied next, and look up the account prefix that the caller is

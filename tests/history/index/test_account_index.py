@@ -59,7 +59,8 @@ def test_it_names_exactly_the_segments_with_rows_of_the_account():
 def test_a_query_that_meets_damage_is_answered_and_the_run_is_rebuilt(harm):
     pair, told = history(), []
     name, other = whole = build(pair.archive)
-    pair.archive.on_repaired = pair.archive.by_account.on_damaged = told.append
+    pair.archive.on_repaired.append(told.append)
+    pair.archive.by_account.on_damaged.append(told.append)
     {
         "flipped": lambda: pair.disk.flip_bit(name, len(whole[name]) - 4096),
         "unreadable": lambda: pair.disk.fail_sectors(name, len(whole[name]) - 4096, 512),

@@ -281,7 +281,7 @@ def test_runs_are_not_merged_past_what_their_offsets_can_tell_apart(monkeypatch)
 def test_a_damaged_run_costs_time_and_no_answer_and_is_rebuilt_as_it_was(page):
     pair, told = SideBySide(Random(3)), []
     pair.seal(5, 300)
-    pair.archive.on_repaired = told.append
+    pair.archive.on_repaired.append(told.append)
     first, other = pair.archive.index.runs
     before, layout = read_whole(pair.disk, first.name), first.layout
     pages = {"filter": layout.filter.first_page, "leaf": layout.levels[0][0], "root": layout.levels[-1][0]}

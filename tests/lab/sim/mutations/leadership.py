@@ -18,7 +18,7 @@ from raftpay.raft.replication import Replication
 from raftpay.server.calls import Call
 from raftpay.server.reads import LinearizableReads
 from tests.lab.sim.mutations.mutant import Mutant
-from tests.lab.sim.mutations.operators import Around, Given, Instead, ReadAs, Returns, Skipped
+from tests.lab.sim.mutations.operators import Around, Given, Instead, Returns, Skipped
 
 
 def believe_then_save(state: RaftState, term: int, voted_for: str | None) -> None:
@@ -169,7 +169,7 @@ MUTANTS: Final = (
         "a follower answers reads from what it has, without asking the leader",
         (
             Instead(PendingReads.ask, lambda _reads, done: done(None)),
-            ReadAs(Engine, "_send", lambda _engine: lambda *_message: None, within=Engine.request_read),
+            Skipped(Engine._send, within=Engine.request_read),
         ),
     ),
     Mutant(

@@ -1,0 +1,119 @@
+"""Asserts, in the running node, those of Raft's safety properties that one node can check by itself.
+
+Only a bug can break one of them. The AssertionError then stops the node (driver.py), before it spreads the damage. No
+check reads an entry or loops over the log, and none changes the engine. The simulator checks the properties that
+concern several nodes (lab/sim/invariants.py).
+"""
+
+from raftpay.raft.log import MEMBERS, RaftLog
+from raftpay.raft.messages import AppendReply, Message, RequestVote, Vote
+from raftpay.raft.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.replication import Replication
+
+
+class NodeInvariants:
+    """Checks one engine: its whole state after each event, and each irreversible action before it is taken.
+
+    It remembers nothing across a restart, because a node then starts again from its snapshot with a lower commit index.
+    """
+
+    def __init__(self, name: str, log: RaftLog, state: RaftState, replication: Replication) -> None:
+        self._name, self._log, self._state, self._replication = name, log, state, replication
+        self._journal, self._hard_state = log.journal, log.hard_state
+        # These are the values at the previous check.
+        self._term, self._voted_for = state.term, log.hard_state.voted_for
+        self._commit_index = self._applied_index = 0
+        # The term of the entry at `_commit_index`, or None if that entry was not in the log.
+        self._commit_term: int | None = None
+        # The term in which this node last led, and the end of its log at that time.
+        self._led_term = self._led_last_index = 0
+
+    # ---- after an event
+
+    def check_state(self) -> None:
+        """Check the engine's state, and compare it with the state at the previous call."""
+        self._check_term()
+        self._check_indexes()
+        if self._state.role == LEADER:
+            self._check_leader()
+
+    def _check_term(self) -> None:
+        term, saved_term, voted_for = self._state.term, self._hard_state.term, self._hard_state.voted_for
+        assert term >= self._term, f"the term went back from {self._term} to {term}"
+        assert term == saved_term, f"the term is {term}, but {saved_term} is saved"
+        assert term > self._term or self._voted_for in (None, voted_for), (
+            f"the vote in term {term} changed from {self._voted_for} to {voted_for}"
+        )
+        self._term, self._voted_for = term, voted_for
+
+    def _check_indexes(self) -> None:
+        journal, commit, applied = self._journal, self._state.commit_index, self._state.applied_index
+        last, members_index = journal.last_index, self._log.configurations.index
+        assert commit >= self._commit_index, f"the commit index went back from {self._commit_index} to {commit}"
+        assert applied >= self._applied_index, f"the applied index went back from {self._applied_index} to {applied}"
+        assert applied <= commit, f"entry {applied} is applied, but the commit index is {commit}"
+        assert commit <= last, f"entry {commit} is committed, but the log ends at {last}"
+        assert members_index <= last, f"the members are those of entry {members_index}, but the log ends at {last}"
+        # One entry stands for all before it, because logs that share an entry are equal up to it (Raft paper 5.3).
+        # The entry may have been compacted since, or replaced by a snapshot.
+        assert self._commit_term is None or self._term_at(self._commit_index) in (None, self._commit_term), (
+            f"the committed entry {self._commit_index} of term {self._commit_term} was replaced"
+        )
+        if commit > self._commit_index:
+            self._commit_index, self._commit_term = commit, self._term_at(commit)
+        self._applied_index = applied
+
+    def _term_at(self, index: int) -> int | None:
+        return self._journal.term_at(index) if index >= self._journal.first_index else None
+
+    def _check_leader(self) -> None:
+        term, last, last_term = self._state.term, self._journal.last_index, self._journal.last_term
+        assert term > self._led_term or last >= self._led_last_index, (
+            f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
+        )
+        assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"
+        self._led_term, self._led_last_index = term, last
+        # A match index may decrease, because a follower's disk may have been replaced.
+        for peer, progress in self._replication.followers.items():
+            assert progress.match_index < progress.next_index <= last + 1, (
+                f"{peer} has match index {progress.match_index} and next index {progress.next_index}, and the log "
+                f"ends at {last}"
+            )
+
+    # ---- before an action
+
+    def check_message(self, peer: str, message: Message) -> None:
+        """Check that a vote or an acknowledgement is on disk before it is sent (Raft paper, figure 2)."""
+        if isinstance(message, AppendReply):
+            # Entry 1 is the same in every log, so it needs no fsync.
+            assert not message.matched or message.match_index <= max(1, self._journal.synced_index), (
+                f"entry {message.match_index} is acknowledged, but only {self._journal.synced_index} is fsynced"
+            )
+        elif isinstance(message, (Vote, RequestVote)):
+            candidate = peer if isinstance(message, Vote) else self._name
+            saved = self._hard_state
+            assert (saved.term, saved.voted_for) == (message.term, candidate), (
+                f"{candidate} gets the vote in term {message.term}, but the saved vote is for {saved.voted_for} in "
+                f"term {saved.term}"
+            )
+
+    def check_commit(self, index: int) -> None:
+        """Check a new commit index. A leader commits only up to an entry of its own term (Raft paper 5.4.2)."""
+        journal, state = self._journal, self._state
+        assert index <= journal.last_index, f"entry {index} is committed, but the log ends at {journal.last_index}"
+        assert state.role != LEADER or journal.term_at(index) == state.term, (
+            f"the leader of term {state.term} commits entry {index} of term {journal.term_at(index)}"
+        )
+
+    def check_proposal(self, entry: bytes) -> None:
+        """Check that only a leader creates entries, and that members change one at a time (Raft thesis 4.1)."""
+        state, members_index = self._state, self._log.configurations.index
+        assert state.role == LEADER, "a node that does not lead creates an entry"
+        assert entry[:1] != MEMBERS or members_index <= state.commit_index, (
+            f"the members change again before the change in entry {members_index} is committed"
+        )
+
+    def check_reset(self, index: int) -> None:
+        """Check that replacing the whole log by a snapshot of entry `index` discards no later committed entry."""
+        commit = self._state.commit_index
+        assert commit < index, f"a snapshot of entry {index} replaces a log that is committed up to {commit}"

@@ -1,0 +1,34 @@
+"""Answers the questions that Raft asks about the ledger and its backup. raft/host.py documents each of them."""
+
+from raftpay.replica.automatic_steps import pause_of
+from raftpay.replica.replica import Replica
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.lifecycle import Lifecycle
+from raftpay.server.protection import FencePort
+
+
+class ServerRaftHost:
+    """The `RaftHost` of a running node. `fence` is None if the cluster file has no [backup] section."""
+
+    def __init__(
+        self, replica: Replica, fence: FencePort | None, lifecycle: Lifecycle, group_commit: GroupCommit
+    ) -> None:
+        self._replica, self._fence, self._lifecycle, self._group_commit = replica, fence, lifecycle, group_commit
+
+    def is_fenced(self) -> bool:
+        return self._lifecycle.is_fenced
+
+    def is_refusing_writes(self) -> bool:
+        return bool(self._group_commit.refusal)
+
+    def has_seen_target(self) -> bool | None:
+        return None if self._fence is None else self._fence.has_seen_target
+
+    def has_peer_seen_target(self, peer: str) -> bool:
+        if self._fence is None:
+            return True
+        health = self._replica.raft.health.peers.get(peer)
+        return health is not None and bool(health.has_seen_target)
+
+    def is_automation_paused(self) -> bool:
+        return pause_of(self._replica) is not None
