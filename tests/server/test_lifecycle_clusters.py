@@ -13,6 +13,8 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.config import StandbyConfig
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.health.doctor import Doctor
+from raftpay.raft.full_disks import FullDisks
+from raftpay.raft.replication import Replication
 from raftpay_cli.root import run
 from tests.gateway.web import in_thread
 from tests.reconcile.test_report import raftpay
@@ -115,5 +117,24 @@ def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_read
                 assert (leader.following is not None, leader.service.lifecycle.state) == (is_mistaken, "live")
             finally:
                 await cluster.close()
+
+    run_scenario(scenario)
+
+
+def test_a_new_cluster_whose_disks_are_too_full_for_any_commit_names_the_disks(run_cluster, monkeypatch):
+    monkeypatch.setattr(FullDisks, "blocking", ["n2", "n3"])
+    monkeypatch.setattr(Replication, "committed", lambda _replication: 0)
+
+    async def scenario():
+        async with run_cluster(STEADY, start=False) as cluster:
+            await cluster.start()
+            await until(lambda: any(node.raft.is_ready for node in cluster.nodes.values()))
+            leader = next(node for node in cluster.nodes.values() if node.raft.is_ready)
+            assert leader.service.lifecycle.is_empty
+
+            client = await cluster.client(leader)
+            code, message = await client.refusal_of(client.send_transfers(Transfer("t", "a", "b", 1)))
+
+            assert (code, "the disks of n2 and n3 are full" in message) == ("disk_full", True)
 
     run_scenario(scenario)

@@ -30,6 +30,15 @@ from raftpay.server.reads import LinearizableReads
 from raftpay.server.requests import build_command, check_create_accounts
 from raftpay.storage.journal import Journal
 from raftpay.wire.rpc import encode_response
+from tests.lab.sim.mutations.catalogue import WITHOUT_NODE_INVARIANTS
+from tests.lab.sim.mutations.operators import taken_out
+
+
+@pytest.fixture(autouse=True)
+def without_node_invariants() -> Iterator[None]:
+    """Turn off the nodes' own asserts, which would find some of these faults before the simulator does."""
+    with taken_out(WITHOUT_NODE_INVARIANTS):
+        yield
 
 
 def first_failure(seeds: range, like: SimPlan) -> SimOutcome:

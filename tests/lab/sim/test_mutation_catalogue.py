@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.sim.mutations.catalogue import MUTANTS, UNDETECTABLE
+from tests.lab.sim.mutations.catalogue import MUTANTS, UNDETECTABLE, WITHOUT_NODE_INVARIANTS
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import taken_out
 from tests.lab.sim.mutations.search import control, search
@@ -37,9 +37,25 @@ def test_every_remedy_is_where_it_can_be_taken_out(removal: Mutant) -> None:
 def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
     removal = next(removal for removal in MUTANTS if removal.name == name)
 
-    found = search(removal, nodes=3, first=0, seeds=30, requests=500)
+    with taken_out(WITHOUT_NODE_INVARIANTS):
+        found = search(removal, nodes=3, first=0, seeds=30, requests=500)
 
     assert found.violation == expected, found
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("follower-fsync", "is fsynced"), ("commit-own-term", "commits entry"), ("vote-saved", "the saved vote")],
+)
+def test_without_a_remedy_a_node_stops_at_its_own_assert(name: str, expected: str) -> None:
+    removal = next(removal for removal in MUTANTS if removal.name == name)
+
+    found = search(removal, nodes=3, first=0, seeds=30, requests=500)
+
+    assert found.violation == "the engine keeps running", found
+    assert "AssertionError" in found.what
+    assert expected in found.what
 
 
 @pytest.mark.long

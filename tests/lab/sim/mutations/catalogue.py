@@ -2,11 +2,19 @@
 
 from typing import Final
 
+from raftpay.raft.invariants import NodeInvariants
 from tests.lab.sim.mutations import backups, clients, disk, leadership, members, replication, scrub, snapshots, standbys
 from tests.lab.sim.mutations.mutant import Mutant
+from tests.lab.sim.mutations.operators import Skipped
 from tests.lab.sim.mutations.undetectable import UNDETECTABLE
 
-__all__ = ["MUTANTS", "UNDETECTABLE"]
+__all__ = ["MUTANTS", "UNDETECTABLE", "WITHOUT_NODE_INVARIANTS"]
+
+# A node's own asserts often stop it before the simulator sees a fault. These mutations turn the asserts off, for tests
+# of the simulator's checks.
+WITHOUT_NODE_INVARIANTS: Final = tuple(
+    Skipped(check) for name, check in vars(NodeInvariants).items() if name.startswith("check_")
+)
 
 MUTANTS: Final[tuple[Mutant, ...]] = (
     *replication.MUTANTS,
