@@ -36,7 +36,7 @@ def test_no_other_module_touches_private_names_of_pysyncobj() -> None:
     folder = Path(inspect.getfile(RaftState)).parent
 
     assert [path.name for path in sorted(folder.glob("*.py")) if _private_names_of_stock(path)] == [
-        "raft/pysyncobj_state.py"
+        "pysyncobj_state.py"
     ]
 
 

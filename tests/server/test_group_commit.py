@@ -128,14 +128,14 @@ def test_a_lone_request_waits_for_no_turn_of_the_loop(run_cluster: RunCluster) -
             leader = await cluster.leader()
             await (await cluster.client(leader)).create_accounts("alice", "bob")
             commit, connection, seen = leader.service.group_commit, Collected(), []
-            await until(lambda: not commit.in_flight_count and not commit._is_pump_due)
+            await until(lambda: not commit.proposer.in_flight and not commit._is_flush_due)
             connection.sent_several, call = False, RpcCall(connection, 1)
             loop = asyncio.get_running_loop()
             leader.replica.machine.on_applied.append(lambda: loop.call_soon(lambda: seen.append(call.is_open)))
 
             commit.submit(call, check_create_transfers(msgspec.msgpack.encode([payment("t")])))
 
-            assert (commit.in_flight_count, call.is_open) == (1, True)
+            assert (len(commit.proposer.in_flight), call.is_open) == (1, True)
             await until(lambda: bool(seen))
             assert (seen[0], call.is_refused) == (False, False)
 
