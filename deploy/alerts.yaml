@@ -36,7 +36,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: this ledger is closed for good"
+          summary: "{{ $labels.job }}: this ledger is permanently closed"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#ledger_closed"
       - alert: RaftpayLedgerUnopened
         expr: >-

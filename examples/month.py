@@ -3,7 +3,7 @@
     raftpay up --detach
     python examples/month.py $(cat raftpay-data/gateway.url)
 
-It books into last month by value dates, and then closes that month for good, so it runs only on an empty ledger.
+It books into last month by value dates, and then closes that month permanently, so it runs only on an empty ledger.
 Amounts are in cents. Every write has an id, and is sent again until the ledger has answered.
 """
 

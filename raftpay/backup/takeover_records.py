@@ -44,7 +44,7 @@ class SuccessorRecord:
             raise CorruptionError(
                 f"{self._folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
                 "ledger. Use that cluster or its backup (`raftpay backup list`). Remove the object only if all nodes "
-                "of both clusters are stopped for good"
+                "of both clusters are permanently stopped"
             )
         return int(name, 16)
 

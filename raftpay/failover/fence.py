@@ -224,7 +224,7 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
             forget_leased_target(replica.disk, url)
 
     what = (
-        "cannot withdraw the lease from an earlier target. If it is gone for good, remove "
+        "cannot withdraw the lease from an earlier target. If it is permanently gone, remove "
         f"{LEASED_TARGETS_NAME} from the data"
     )
     worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))

@@ -369,7 +369,7 @@ def _caution(epoch: Epoch) -> str:
     )
     return (
         f"These disks do not have the live ledger: {found}. Use the live cluster, or restore its backup. Recover them "
-        "only if both are gone for good, or there will be two ledgers."
+        "only if both are permanently gone, or there will be two ledgers."
     )
 
 

@@ -411,6 +411,6 @@ class StandbyFollower:
 def _restore_advice(successor: int) -> str:
     """Return advice for the operator on how to recover if the recorded successor cannot open its ledger."""
     return (
-        "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "
-        f"`raftpay open --replace {successor:x}`"
+        "stop its nodes permanently, restore without [standby] and with the first cluster's target in [backup], and "
+        f"run `raftpay open --replace {successor:x}`"
     )

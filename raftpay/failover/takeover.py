@@ -84,7 +84,7 @@ class Takeover:
         except StorageError as error:
             raise NotCommitted(
                 f"only the backup target shows whether another cluster has this ledger open: {error}. If the target is "
-                "lost, stop all nodes of the old cluster and of its standby for good, or there will be two ledgers. "
+                "lost, stop all nodes of the old cluster and of its standby permanently, or there will be two ledgers. "
                 "Then write a new target into the cluster file, and restart these nodes"
             ) from error
         if found.time != self._seen[0]:
@@ -114,7 +114,7 @@ class Takeover:
                 raise Rejected(_taken_over(found.founding_id))
             own = {member.peer for member in self._raft.members.values()}
             if objection := await self._worker.run(partial(self._knock, found, own)):
-                raise Rejected(f"opening this ledger would close {other} for good, and {objection}")
+                raise Rejected(f"opening this ledger would close {other} permanently, and {objection}")
         elif replaces != found.founding_id:
             raise Rejected(f"opening this ledger closes {other}, not {replaces:x}. Nothing was changed")
         # The silence may be shown by the backup's age or by this node's own wait, because the old cluster's clock may
@@ -122,8 +122,8 @@ class Takeover:
         silent_s = max((self._target.environment.clock_ns() - found.time) / 1e9, self._now_s() - self._seen[1])
         if silent_s < _SILENCE_S:
             raise NotCommitted(
-                f"opening this ledger would close {other} for good, and that backed up {silent_s:.0f} s ago. If it is "
-                f"stopped, run this again after {_SILENCE_S:.0f} s. {_TEST_ADVICE}"
+                f"opening this ledger would close {other} permanently, and that backed up {silent_s:.0f} s ago. If it "
+                f"is stopped, run this again after {_SILENCE_S:.0f} s. {_TEST_ADVICE}"
             )
 
     def _knock(self, found: Predecessor, own: Collection[str]) -> str:
@@ -140,7 +140,7 @@ class Takeover:
         if 2 * len(silent) > len(places) or (found.time and not places):
             why = f"no answer from {', '.join(silent)}" if places else "its addresses are not known"
             return (
-                f"it may still be running: {why}. {_TEST_ADVICE}. If that cluster is gone for good, run "
+                f"it may still be running: {why}. {_TEST_ADVICE}. If that cluster is permanently gone, run "
                 f"`raftpay open --replace {found.founding_id:x}`"
             )
         return ""
@@ -165,5 +165,5 @@ def _taken_over(bootstrap_id: int) -> str:
     return (
         f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
         "too, there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid "
-        f"since, stop all its nodes for good, then run `raftpay open --replace {bootstrap_id:x}`"
+        f"since, stop all its nodes permanently, then run `raftpay open --replace {bootstrap_id:x}`"
     )

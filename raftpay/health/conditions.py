@@ -87,8 +87,8 @@ CONDITIONS: Final = {
             f"or max by (job) {_NODES_UP} == 0",
         ),
         "Start the missing nodes with their own disks: `raftpay node run --name NAME`, or under `raftpay up`, "
-        "`raftpay local start NAME`. If most disks are lost for "
-        "good, stop all nodes, then use `raftpay recover plan` on the surviving disks, or `raftpay restore` from the "
+        "`raftpay local start NAME`. If most disks are permanently lost, "
+        "stop all nodes, then use `raftpay recover plan` on the surviving disks, or `raftpay restore` from the "
         "backup. Do not run `raftpay found`.",
         effect=STOPPED,
         cause=Cause.NO_QUORUM,
@@ -106,7 +106,7 @@ CONDITIONS: Final = {
         check=status_checks.refusal,
     ),
     "ledger_closed": HealthCondition(
-        "this ledger is closed for good",
+        "this ledger is permanently closed",
         Alert("LedgerClosed", "5m"),
         "Point the clients to the cluster that has taken over. Make this site its standby with `raftpay standby "
         "rejoin`, or stop these nodes. Keep their data directories until you have reconciled.",

@@ -308,7 +308,7 @@ class CreateTransferResult(Result):
     TOTAL_BELOW_CAPTURED = 85, DEFINITE, "AM09", (
         "The new total of a hold includes its captures: give at least their sum, or void the hold and refund them.")
     ACCOUNT_NOT_EMPTY = 86, STATE, None, (
-        "Only an account without a balance and other holds can be closed for good: void its holds, settle it, "
+        "Only an account without a balance and other holds can be permanently closed: void its holds, settle it, "
         "and close it again under new ids.")
 
 

@@ -181,7 +181,7 @@ class Operations:
         "Freezes an account, unfreezes it, or sets its overdraft limit.",
         look_at="the account",
     )
-    set_unit = Write(NewUnit, WriteReply, Role.CONTROLLER, "Records a unit's decimals, for good.", look_at=None)
+    set_unit = Write(NewUnit, WriteReply, Role.CONTROLLER, "Permanently sets a unit's decimals.", look_at=None)
     units = Query(ReadRequest, dict[str, int], Role.READER, "The recorded decimals of units, by code.")
     lookup_accounts = Query(
         LookupRequest,
@@ -245,7 +245,7 @@ class Operations:
     clock = Query(ReadRequest, LedgerClock, Role.READER, "The ledger's present time, and where days end.")
     period = Query(ReadRequest, PeriodLock, Role.READER, "The last closed day, and where days end.")
     close_period = Write(
-        ClosePeriodRequest, WriteReply, Role.CONTROLLER, "Closes all days up to one, for good.", look_at=None
+        ClosePeriodRequest, WriteReply, Role.CONTROLLER, "Permanently closes all days up to one.", look_at=None
     )
     set_day_offset = Write(
         DayOffsetRequest, WriteReply, Role.CONTROLLER, "Sets where days end.", look_at="`raftpay period show`"
@@ -275,7 +275,7 @@ class Operations:
         TakeOver,
         WriteReply,
         Role.ADMIN,
-        "Lets a standby replace the cluster that it follows, whose ledger becomes read-only for good. `unknown` "
+        "Lets a standby replace the cluster that it follows, whose ledger becomes read-only permanently. `unknown` "
         "while that is under way: send it again. Replies with the time and 0.",
         look_at=None,
     )

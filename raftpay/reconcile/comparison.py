@@ -370,7 +370,7 @@ class LedgerComparison:
             return TransferFinding(TransferFate.OTHERWISE, then, why=why)
         if then.flags & POST and hold.flags & _CLOSING and status != "posted":
             return TransferFinding(
-                TransferFate.OTHERWISE, then, why="It closed an account for good, which is open now: close it again"
+                TransferFate.OTHERWISE, then, why="It closed an account permanently, which is open now: close it again"
             )
         has_run_out = status == "posted" or (status == "expired" and then.timeout_s)
         is_missed = then.flags & ADJUST and has_run_out and self.pending_status(self._holds[hold.id]) == "pending"

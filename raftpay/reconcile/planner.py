@@ -345,11 +345,11 @@ class _Planner(LedgerComparison):
     def _step(self, unit: list[Change], change: _Effect | None) -> Step:
         last = unit[-1]
         if not last.act:
-            assert isinstance(change, Operate | UpdateAccount), "all others are acts"
+            assert isinstance(change, Operate | UpdateAccount), "all other changes are audit events"
             return Step(change, last.time)
         (record,) = self._old.lookup_transfers([f"act {last.time}"])
         assert record is not None, "the event was made from it"
-        assert not isinstance(change, UpdateAccount), "that is no act"
+        assert not isinstance(change, UpdateAccount), "an account update is not an audit event"
         return Step(AuditEvent(record.reference.removesuffix(f" {last.act}"), last.act, change), last.time)
 
     # ---- transfers
@@ -469,7 +469,9 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
     while not ledger.changes.is_end(at):
         page = run_slices(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
         after = try_position(page.cursor) or ledger.changes.extent
-        assert time or len(page.items) == sum(after) - sum(at), "an event that is skipped here would be lost for good"
+        assert time or len(page.items) == sum(after) - sum(at), (
+            "an event that is skipped here would be permanently lost"
+        )
         yield from page.items
         at, time = after, time if "@" in page.cursor else 0
 

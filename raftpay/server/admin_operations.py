@@ -138,7 +138,7 @@ class AdminOperations:
         if request.name == call.caller.name:
             # An entry in the access list would also restrict the caller's own certificate, which has the same name.
             call.refuse(
-                FORBIDDEN, f"{request.name} is your own name: it would be limited to this role for good. Use another"
+                FORBIDDEN, f"{request.name} is your own name: it would be limited to this role permanently. Use another"
             )
             return
         if not operations_of(request.role) <= with_current_rights(call.caller, self._ledger.access).operations:
@@ -167,7 +167,7 @@ class AdminOperations:
     def remove_access(self, call: Call, request: AccessName) -> None:
         if request.name == call.caller.name:
             # Admins cannot revoke their own access, which guarantees that at least one admin remains.
-            call.refuse(FORBIDDEN, f"{request.name} would lock itself out for good: do this as another admin")
+            call.refuse(FORBIDDEN, f"{request.name} would lock itself out permanently: do this as another admin")
             return
         if not self._awaits_opening():
             self._group_commit.check_writable()

@@ -318,7 +318,7 @@ def _held_version() -> int:
     if found not in ("", __version__, *_HELD_VERSIONS):
         raise ConfigError(
             f"{HOLD_VARIABLE}: found {found!r}, expected {' or '.join(_HELD_VERSIONS)}, the releases that a node can "
-            "go back to. Correct it, or unset it to upgrade for good"
+            "go back to. Correct it, or unset it to upgrade permanently"
         )
     return _HELD_VERSIONS.get(found, 0)
 

@@ -106,7 +106,7 @@ def add(
     if "relay" in extra and role != "reader":
         raise click.UsageError("--with relay needs --role reader")
     if "force" in extra and (role != "payer" or accounts):
-        raise click.UsageError("--with force needs --role payer without --accounts: a forced debit can make money")
+        raise click.UsageError("--with force needs --role payer without --accounts: a forced debit can create money")
     token = new_token(name)
     value = {"name": name, "role": role, "token": token}
     if output is not None:
@@ -227,7 +227,7 @@ def _audit_row(record: TransferRecord) -> AuditRow:
 
 
 def _audit_table(entries: list[AuditRow]) -> Table:
-    shown = table("time (UTC)", "by", "act", whole=["time (UTC)", "by"])
+    shown = table("time (UTC)", "by", "audit event", whole=["time (UTC)", "by"])
     for entry in entries:
         shown.add_row(format_time_s(entry.timestamp), entry.by, entry.act)
     return shown

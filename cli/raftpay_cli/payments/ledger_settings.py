@@ -114,8 +114,8 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
             days = f"the {(through - closed).days} days from {closed + timedelta(1)}" if closed else "all days"
             more = "" if mid_month or through.day == monthrange(through.year, through.month)[1] else " --mid-month"
             raise ConfigError(
-                f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, for "
-                f"good. If that is right, add --confirm {through}{more}"
+                f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, "
+                f"permanently. If that is right, add --confirm {through}{more}"
             )
         client.close_period(through, confirm=again, mid_month=mid_month)
         settings.mark_done(_describe_lock(lock := PeriodLock(through, lock.offset_minutes)))

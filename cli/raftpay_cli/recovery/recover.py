@@ -202,7 +202,7 @@ def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
         case BackupReach.UNKNOWN:
             return (
                 f"The backup at {check.target} may have payments that these disks lack, and cannot be compared with "
-                f"them: {check.found}. Put that right and try again. If the backup is lost for good, apply the plan "
+                f"them: {check.found}. Put that right and try again. If the backup is permanently lost, apply the plan "
                 "with --ignore-backup."
             )
     return (
@@ -229,7 +229,7 @@ def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterato
         )
     key = f" --identity {shlex.quote(str(identity))}" if identity else ""
     yield (
-        "If you accept that, make sure that every old node is stopped for good, then run "
+        "If you accept that, make sure that every old node is permanently stopped, then run "
         f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml{key}` with the file of the new cluster."
     )
 

@@ -55,8 +55,8 @@ def disarm_for(command: str, url: str, cluster_id: str, bootstrap_id: int, *, ov
             return
         why = f"{before.decision}. Use that cluster"
     if override:
-        raise Rejected(f"nothing was written: {why}. Or stop all the standby's nodes for good, and add {override}")
-    say(f"Warning: {why}, or stop all the standby's nodes for good.")
+        raise Rejected(f"nothing was written: {why}. Or stop all the standby's nodes permanently, and add {override}")
+    say(f"Warning: {why}, or stop all the standby's nodes permanently.")
 
 
 _SIZES = WindowSizes()
@@ -231,13 +231,13 @@ def _replacement_warning(history: BackupHistory) -> str:
     """Return the warning that tells the operator which cluster this restore will replace."""
     if history.successor:
         return (
-            f"Warning: {_successor(history)} has taken over this ledger. Stop all its nodes for good before you open "
-            "this one, or there will be two ledgers. Keep the same target under [backup]: only there can "
+            f"Warning: {_successor(history)} has taken over this ledger. Stop all its nodes permanently before you "
+            "open this one, or there will be two ledgers. Keep the same target under [backup]: only there can "
             "`raftpay open` close the other."
         )
     return (
         f"This is a recovery: the restored cluster replaces {history.cluster_id} (bootstrap id "
-        f"{history.bootstrap_id:x}, last backup {format_time(history.last_ns)}) for good. For a test, delete these "
+        f"{history.bootstrap_id:x}, last backup {format_time(history.last_ns)}) permanently. For a test, delete these "
         "directories and use --copy."
     )
 

@@ -221,8 +221,8 @@ def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
     following = _following(leader)
     last = f", last {format_duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
     message = (
-        f"This closes another cluster for good: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, backed "
-        f"up to {following.source}{last}."
+        f"This closes another cluster permanently: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, "
+        f"backed up to {following.source}{last}."
     )
     cut_off = " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
     other_cas = " WARNING: this standby trusts other CAs, so that cluster's clients may be unable to connect to it."
@@ -248,7 +248,7 @@ def _following(leader: NodeStatus) -> FollowingInfo:
     """Return how far the standby has followed the primary. Raises Rejected if the cluster is not a standby."""
     if leader.following is None and leader.epoch.is_ended:
         raise Rejected(
-            "this cluster is no standby: its ledger is closed for good. Once another cluster has taken over, "
+            "this cluster is no standby: its ledger is permanently closed. Once another cluster has taken over, "
             "`raftpay standby rejoin` with this file makes it the standby of that one"
         )
     if leader.following is None:

@@ -65,7 +65,8 @@ def _consequence(found: Opening) -> str:
     if found.epoch.is_copy:
         return "This is a test copy: opening it affects no other cluster."
     by_hand = (
-        "Stop its nodes for good, and those of any cluster that has taken over from it, or there will be two ledgers."
+        "Stop its nodes permanently, and those of any cluster that has taken over from it, "
+        "or there will be two ledgers."
     )
     if other is None or not (other.time or other.is_fenced):
         bootstrap_id = found.epoch.origin_id if other is None else other.founding_id
@@ -75,7 +76,7 @@ def _consequence(found: Opening) -> str:
     nodes = "".join(f", {name} at {address}" for name, address in other.nodes.items())
     last = f"Its last backup was {format_duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
     return (
-        f"Opening closes the other cluster for good: bootstrap id {other.founding_id:x}{nodes}. {last}"
+        f"Opening closes the other cluster permanently: bootstrap id {other.founding_id:x}{nodes}. {last}"
         "For a test, use `raftpay restore --copy` instead."
         + ("" if other.is_fenced else f" It may not watch this target, though. {by_hand}")
     )

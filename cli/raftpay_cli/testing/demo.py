@@ -210,7 +210,7 @@ def _proof(result: DemoResult) -> Table:
 
 def _ledger_table(result: DemoResult) -> Table:
     numbers = ["accounts", "debits", "credits"]
-    title = f"Ledger, the same on {len(result.digests)} nodes" if result.is_good else "Books"
+    title = f"Ledger, the same on {len(result.digests)} nodes" if result.is_good else "Ledger"
     made = table("currency", *numbers, "", right=numbers, title=title)
     for line in result.books:
         amounts = [_amount(amount, line.currency) for amount in (line.debits_posted, line.credits_posted)]

@@ -165,8 +165,8 @@ def faults(
     """Inject faults into a test cluster under load.
 
     Faults follow one another. At the end every acknowledged payment must be in the ledger of every node, once.
-    Each kind strikes at least once. The kinds cut and full need root. Your own clusters, network and disks are not
-    touched.
+    Each kind strikes at least once. The kinds cut, full and all-full need root. Your own clusters, network and disks
+    are not touched.
     """
     kinds = _isolated(kinds)
     seed = random.randrange(10**6) if seed is None else seed
@@ -359,7 +359,8 @@ def switch(settings: CliSettings, payments: int, live: bool, first: Path | None,
     if config.standby is None:
         raise ConfigError(f"{config.path} has no section [standby]: name the standby with --config")
     bootstrap_id = _followed_by(view, primary, certificate)
-    say(f"This ends cluster {primary.cluster_id} ({bootstrap_id:x}) at {', '.join(primary.client_addresses)} for good.")
+    where = ", ".join(primary.client_addresses)
+    say(f"This ends cluster {primary.cluster_id} ({bootstrap_id:x}) at {where} permanently.")
     drill_log.cluster_id, drill_log.nodes, drill_log.target = config.cluster_id, len(standby), config.standby.source
     addresses = [*primary.client_addresses, *standby.values()]
 

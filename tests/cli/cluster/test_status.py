@@ -89,7 +89,7 @@ def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Pa
         "one has expired",
         "an election",
         "a lost quorum",
-        "two foundings",
+        "two bootstrap ids",
     ],
 )
 def test_a_node_in_trouble_is_named_with_what_to_do(nodes: list[NodeStatus], said: str) -> None:
@@ -125,7 +125,7 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
             1,
             "would fail",
         ),
-        ({"epoch": EpochInfo(is_open=False, is_ended=True)}, {}, 3, "closed for good"),
+        ({"epoch": EpochInfo(is_open=False, is_ended=True)}, {}, 3, "permanently closed"),
         ({"epoch": EpochInfo(2, is_copy=True)}, {}, 0, "TEST COPY of cluster test"),
     ],
     ids=[
@@ -157,7 +157,7 @@ def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, followe
     assert (done.exit_code, said in " ".join(done.stdout.split())) == (code, True), done.output
 
 
-def test_nodes_of_one_founding_and_an_empty_one_are_one_ledger() -> None:
+def test_nodes_of_one_bootstrap_id_and_an_empty_one_are_one_ledger() -> None:
     assert "ledgers" not in told(status("n1", founding_id=7), status("n2", founding_id=7), status("n3", founding_id=0))
 
 
