@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-reads doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-reads doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -46,7 +46,7 @@ export PYTHONDONTWRITEBYTECODE =
 demo: .venv
 	$(BIN)/raftpay demo
 
-# All disks of a cluster destroyed under load, and its books back from the backup.
+# All disks of a cluster destroyed under load, and its ledger restored from the backup.
 drill: .venv
 	$(BIN)/raftpay drill restore
 
@@ -107,12 +107,12 @@ doctor: .venv
 doctor-calm: .venv
 	$(BIN)/python -m bench.doctor.training --calm 60
 
-# Fresh seeds on all cores: of the simulator, then of the ledger against its naive twin.
+# Fresh seeds on all cores: of the simulator, then of the ledger against its naive model.
 soak: .venv .venv/test
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS)
 	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_model.py
 
-# What strangers may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
+# What unauthenticated clients may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
 fuzz: .venv .venv/test
 	test -d .venv/fuzz || $(INSTALL) --target .venv/fuzz 'atheris>=3,<4'
 	PYTHONPATH=.venv/fuzz $(BIN)/python -m tests.fuzz --inputs $(INPUTS)
@@ -160,9 +160,12 @@ check-deploy: .venv/installed
 	systemd-analyze --version > /dev/null
 	! systemd-analyze verify .venv-deploy/*.service .venv-deploy/*.timer 2>&1 | grep .
 
-# Stock PySyncObj, a defect at a time: run it when another version is to be pinned.
-museum: .venv .venv/test
+# Reproduces each known bug of unmodified PySyncObj. Run it before you pin another version.
+upstream-bugs: .venv .venv/test
 	$(BIN)/python -m pytest tests/upstream_bugs/reproductions.py
+
+# The earlier name of upstream-bugs.
+museum: upstream-bugs
 
 # The generated pages of docs/reference. A test fails if they are out of date.
 reference: .venv .venv/test

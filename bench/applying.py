@@ -1,7 +1,7 @@
 """Where a node's processor time goes: checks, applies and seals bulk transfers in this process, without a cluster.
 
 `python -m bench.applying` prints microseconds per transfer; RAFTPAY_PURE=1 measures the Python ledger.
-`--accounts` and `--transfers` show whether large books and a long history cost more.
+`--accounts` and `--transfers` show whether a large ledger and a long history cost more.
 """
 
 import argparse

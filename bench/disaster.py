@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
-from bench.large_books import CLUSTER, LargeBooks
+from bench.large_ledger import CLUSTER, LargeLedger
 from raftpay.backup.repository import BackupRepository, SavedState
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
@@ -45,7 +45,7 @@ LOAD: Final = Load("shops", "batches of 100", payers=8, batch=100)
 RATE: Final = 20_000
 TURNS: Final = 10
 TURN_S: Final = 1.0
-# Of large books.
+# Of a large ledger.
 MANY_ACCOUNTS: Final = 100_000
 LOG_TRANSFERS: Final = 500_000
 
@@ -84,7 +84,7 @@ def exposures_s(target: Path, cluster_id: str, since_ns: int) -> list[float]:
 
 
 def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
-    """Restore, start the nodes, open the books, and pay."""
+    """Restore, start the nodes, open the ledger, and pay."""
     started_s = time.monotonic()
     restored = folder / "restored"
     restored.mkdir()
@@ -103,8 +103,8 @@ def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
 
 
 def back_up_large(folder: Path, target: Path, transfers: int) -> None:
-    """A backup of large books, as a node would have shipped it."""
-    large_ledger = LargeBooks(folder, MANY_ACCOUNTS, transfers - LOG_TRANSFERS)
+    """A backup of a large ledger, as a node would have shipped it."""
+    large_ledger = LargeLedger(folder, MANY_ACCOUNTS, transfers - LOG_TRANSFERS)
     backups, disk, written = BackupRepository(FolderStore(target)), large_ledger.archive.disk, SnapshotResult()
     snapshot = LedgerStateMachine(large_ledger.ledger, large_ledger.archive).snapshot()
     header = SnapshotHeader(cluster_hash(CLUSTER), 1, 1, b"", list(snapshot.files))
@@ -156,7 +156,7 @@ def main() -> None:
             report(Path(made))
         else:
             (Path(made) / "target").mkdir()
-            back_up_large(Path(made) / "books", Path(made) / "target", transfers)
+            back_up_large(Path(made) / "ledger", Path(made) / "target", transfers)
             first_payment(Path(made), CLUSTER, Path(made) / "target")
 
 

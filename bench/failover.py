@@ -30,7 +30,7 @@ def measure_gaps(cluster: LocalCluster, *, kills: int) -> list[Gap]:
 def _measure_one(cluster: LocalCluster) -> Gap:
     certificate = cluster.config.certificate
     cluster.wait_ready()
-    # The books are equal: the node that was killed last has caught up, and any may take over.
+    # The ledgers are equal: the node that was killed last has caught up, and any may take over.
     check_ledgers(nodes_of(cluster), deadline_s=60, certificate=certificate)
     leader = cluster.wait_leader()
     with Payers(cluster.addresses, batch=1, certificate=certificate) as payers:

@@ -299,7 +299,7 @@ def go_on_under_limit(old: Ledger, kinds: Sequence[str], limit_bytes: int) -> No
             run_load(send_again(old))
             assert cluster.wait_leader(timeout_s=DEADLINE_S) == name
             check_ledgers(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
-            say("books balanced, digests equal")
+            say("ledger balanced, digests equal")
         finally:
             if cluster.pid(name):
                 cluster.kill(name)

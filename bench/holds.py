@@ -1,6 +1,6 @@
 """`python -m bench.holds`: for how long each request holds the loop of a node, with a long history behind it.
 
-The books have a million accounts and ten million transfers; making them takes minutes, so they are kept in a folder and
+The ledger has a million accounts and ten million transfers; making it takes minutes, so it is kept in a folder and
 used again. Times are those of the processor: the longest slice between two turns of the loop, and all slices together.
 What an operation may take at most is a full batch of new transfers: the first row.
 """
@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from bench.large_books import DORMANT, EPOCH_NS, LargeBooks, account_id, transfer_id
+from bench.large_ledger import DORMANT, EPOCH_NS, LargeLedger, account_id, transfer_id
 from raftpay.ledger import Account, AccountQuery, AccountsQuery, Transfer, TransferFlag, TransferQuery
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX
 from raftpay.replica.state_machine import LedgerStateMachine
@@ -31,20 +31,20 @@ ROUNDS: Final = 5
 class Holds:
     """The operations, each as the slices in which a node does it."""
 
-    def __init__(self, books: LargeBooks) -> None:
-        self._large_ledger, self._dice = books, random.Random(1)
-        self._machine, self._index, self._made = LedgerStateMachine(books.ledger), 0, books.transfers
+    def __init__(self, large_ledger: LargeLedger) -> None:
+        self._large_ledger, self._dice = large_ledger, random.Random(1)
+        self._machine, self._index, self._made = LedgerStateMachine(large_ledger.ledger), 0, large_ledger.transfers
         self.operations: dict[str, Callable[[], Iterator[None]]] = {
             "create_transfers: 8,190 new": lambda: self._write(self._new()),
             "create_transfers: 8,190 new holds": lambda: self._write(self._new(TransferFlag.PENDING)),
-            "create_transfers: 8,190 old ones sent again": lambda: self._write(map(books.transfer, self._old())),
+            "create_transfers: 8,190 old ones sent again": lambda: self._write(map(large_ledger.transfer, self._old())),
             "create_transfers: 8,190 reversals of old ones": lambda: self._write(self._reversals()),
             "create_transfers: references of 8 MB": lambda: self._write(self._garbage()),
             "create_accounts: 8,190 new": lambda: self._write(self._accounts(), check_create_accounts),
-            **self._questions(),
+            **self._queries(),
         }
 
-    def _questions(self) -> dict[str, Callable[[], Iterator[None]]]:
+    def _queries(self) -> dict[str, Callable[[], Iterator[None]]]:
         ledger, queries, dice = self._large_ledger.ledger, self._large_ledger.ledger.queries, self._dice
 
         def dormant() -> str:
@@ -140,10 +140,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.holds", description=__doc__)
     parser.add_argument("--accounts", type=int, default=MILLION, help="how many (1,000,000)")
     parser.add_argument("--transfers", type=int, default=10 * MILLION, help="how many (10,000,000)")
-    parser.add_argument("--books", type=Path, default=Path("bench-out/books"), help="where they are kept")
+    parser.add_argument("--ledger", type=Path, default=Path("bench-out/ledger"), help="where it is kept")
     parser.add_argument("--json", type=Path, help="write the figures to this file too")
     arguments = parser.parse_args()
-    holds = Holds(LargeBooks(arguments.books, arguments.accounts, arguments.transfers))
+    holds = Holds(LargeLedger(arguments.ledger, arguments.accounts, arguments.transfers))
     gc.collect()
     gc.freeze()
     figures: dict[str, dict[str, float]] = {}

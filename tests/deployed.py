@@ -1,7 +1,11 @@
-"""`python -m tests.deployed FOLDER`: docs/guides/deploy.md with a cluster on three hosts. It gets new CAs, loses a host
-for a while, and finds one that has moved.
+"""`python -m tests.deployed FOLDER` follows docs/operate/deploy.md with a cluster on three hosts. The cluster gets new
+CAs, loses a host for a while, and finds one that has moved.
 
-With `inside`, under hosts.command_inside, it makes hosts. Else each node has a loopback address, which nobody can cut.
+With `inside`, under hosts.command_inside, it creates the hosts. Otherwise each node has a loopback address, which
+cannot be cut off.
+
+It starts the nodes itself, because each must run on its own host from its own copy of the files that `raftpay init`
+writes. `LocalCluster` runs all nodes from one directory.
 """
 
 import shutil

@@ -268,13 +268,13 @@ BAD_FILES = {
         replaced("127.0.0.1:7101", "0.0.0.0:7101"),
         '[nodes.n1] peer: found "0.0.0.0:7101", expected a loopback address (127.0.0.1, ::1, localhost), '
         "or a section [tls]: other machines are reached with certificates only. `raftpay cert` creates them, "
-        "see docs/guides/deploy.md",
+        "see docs/operate/deploy.md",
     ),
     "address_by_name": (
         replaced("127.0.0.1:7201", "db1.example.com:7201"),
         '[nodes.n1] client: found "db1.example.com:7201", expected a loopback address (127.0.0.1, ::1, localhost), '
         "or a section [tls]: other machines are reached with certificates only. `raftpay cert` creates them, "
-        "see docs/guides/deploy.md",
+        "see docs/operate/deploy.md",
     ),
     "address_that_nobody_can_dial": (
         replaced("127.0.0.1:7201", "0.0.0.0:7201") + "[tls]\n",
@@ -284,7 +284,7 @@ BAD_FILES = {
         replaced('data = "n1"', 'data = "n1"\nclient_listen = "0.0.0.0:7201"'),
         '[nodes.n1] client_listen: found "0.0.0.0:7201", expected a loopback address (127.0.0.1, ::1, localhost), '
         "or a section [tls]: other machines are reached with certificates only. `raftpay cert` creates them, "
-        "see docs/guides/deploy.md",
+        "see docs/operate/deploy.md",
     ),
     "address_twice": (
         replaced("127.0.0.1:7203", "127.0.0.1:7101"),

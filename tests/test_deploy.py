@@ -1,4 +1,4 @@
-"""docs/guides/deploy.md is true: three processes on three hosts, as `raftpay init` makes them."""
+"""docs/operate/deploy.md is true: three processes on three hosts, as `raftpay init` makes them."""
 
 import re
 import shlex

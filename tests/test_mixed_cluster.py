@@ -1,4 +1,4 @@
-"""Real processes: a node without the compiled ledger keeps the same books as the others, to the byte."""
+"""Real processes: a node without the compiled ledger keeps the same ledger as the others, to the byte."""
 
 import time
 from pathlib import Path

@@ -4,7 +4,7 @@ The other checks have their planted faults beside their tests:
 
 | check | where |
 | --- | --- |
-| `check`: digests; `check --deep` | admin/test_check.py, archive/, replica/test_replay.py |
+| `check`: digests; `check --deep` | admin/test_check.py, history/test_verification.py, replica/test_replay.py |
 | `backup verify` | backup/test_repository.py |
 | `statement` | app/test_statement.py, cli/payments/test_account_and_transfer.py |
 | `demo` | lab/demo/ |
@@ -33,7 +33,6 @@ from raftpay.lab.drills.cluster_loss import restore_into, wait_backed_up
 from raftpay.lab.drills.load import Payers
 from raftpay.lab.drills.verification import verify_ledger
 from raftpay.ledger import Ledger
-from raftpay.local.ports import free_ports
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
@@ -58,7 +57,7 @@ def failed(report):
 def with_money_from_nowhere(folder, look):
     """Calls look(config) on a cluster whose nodes all have the same wrong balance, as a wrong rule would leave it."""
     (folder / "backup").mkdir()
-    (folder / "cluster.toml").write_text(cluster_text(free_ports(6), STEADY + backup_to(folder / "backup")))
+    (folder / "cluster.toml").write_text(cluster_text(STEADY + backup_to(folder / "backup")))
 
     async def scenario():
         async with running(Cluster(load(folder / "cluster.toml"))) as cluster:

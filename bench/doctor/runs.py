@@ -63,7 +63,7 @@ class Run(Struct):
 
     @property
     def seconds(self) -> range:
-        """Those in which all nodes had been started, and none was stopped for good."""
+        """Those in which all nodes had been started, and none was stopped permanently."""
         ends = [(samples[0].time_s, samples[-1].time_s) for samples in self.samples.values()]
         return range(int(max(first for first, _ in ends)) + 1, int(min(last for _, last in ends)))
 

@@ -29,7 +29,12 @@ _WAITING_MAX: Final = 500
 
 
 class Site:
-    """hosts: by node. orders: to the process of wires.py. is_yielding: the nodes do not get this process's priority."""
+    """A LocalCluster whose nodes each have an address of their own, so that wires.py can disturb single links.
+
+    It writes its own cluster file, because LocalCluster puts all nodes on 127.0.0.1, without a proxy in front.
+
+    hosts: by node. orders: to the process of wires.py. is_yielding: the nodes do not get this process's priority.
+    """
 
     def __init__(self, folder: Path, hosts: dict[str, str], orders: Connection, *, has_proxy: bool) -> None:
         self.folder, self.hosts, self.orders, self.has_proxy = folder, hosts, orders, has_proxy
@@ -74,7 +79,7 @@ class Site:
 
 @contextmanager
 def opened_site(nodes: int, *, has_proxy: bool) -> Iterator[Site]:
-    """Moves this process into a network of its own for good. Needs root."""
+    """Moves this process into a network of its own permanently. Needs root."""
     enter_namespaces()
     hosts = {f"n{number}": f"127.0.0.1{number}" for number in range(1, nodes + 1)}
     orders, far_end = multiprocessing.Pipe()

@@ -37,11 +37,11 @@ def ip(*words: str) -> None:
     subprocess.run(["ip", *words], check=True)
 
 
-def divert(act: str, host: str, hosts: list[str]) -> None:
-    """Send the packets between this host and the others through the TUN device (act "add"), or no longer ("del")."""
+def divert(verb: str, host: str, hosts: list[str]) -> None:
+    """Send the packets between this host and the others through the TUN device (verb "add"), or no longer ("del")."""
     for other in set(hosts) - {host}:
         for sender, receiver in ((host, other), (other, host)):
-            ip("rule", act, "pref", "10", "iif", "lo", "from", sender, "to", receiver, "lookup", "200")
+            ip("rule", verb, "pref", "10", "iif", "lo", "from", sender, "to", receiver, "lookup", "200")
 
 
 class _Wires:

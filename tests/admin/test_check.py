@@ -80,7 +80,7 @@ def listening(*servers: socketserver.TCPServer) -> Iterator[dict[str, str]]:
         yield addresses
 
 
-def test_nodes_with_equal_books_are_good() -> None:
+def test_nodes_with_equal_ledgers_are_good() -> None:
     with listening(SpokenNode([(7, "aa")]), SpokenNode([(7, "aa")]), SpokenNode([(7, "aa")])) as addresses:
         outcome = check_ledgers(addresses, deadline_s=5)
 
@@ -98,7 +98,7 @@ def test_different_digests_at_one_index_are_found() -> None:
     assert not outcome.is_good
 
 
-def test_books_that_do_not_balance_are_found_even_if_all_nodes_agree() -> None:
+def test_a_ledger_that_does_not_balance_is_found_even_if_all_nodes_agree() -> None:
     with listening(*(SpokenNode([(7, "aa")], debits=501) for _ in range(3))) as addresses:
         outcome = check_ledgers(addresses, deadline_s=5)
 
@@ -141,7 +141,7 @@ def test_a_node_that_does_not_answer_is_left_out_and_named() -> None:
     assert set(outcome.digests) == {"n1", "n2"}
 
 
-def test_a_single_node_is_summed_but_its_books_are_not_called_the_same_as_others() -> None:
+def test_a_single_node_is_summed_but_its_ledger_is_not_called_the_same_as_others() -> None:
     with listening(SpokenNode([(7, "aa")])) as addresses:
         checked = CliRunner().invoke(root, ["--address", addresses["n1"], "--address", NOWHERE, "check"])
 

@@ -16,7 +16,6 @@ from raftpay.admin.node_rebuild import put_aside
 from raftpay.config import load
 from raftpay.errors import ConfigError
 from raftpay.ledger import AccountRecord, BalanceRecord, Page
-from raftpay.local.ports import free_ports
 from raftpay.server.node import Node
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -57,7 +56,7 @@ async def answer(path: Path, *words: str) -> Any:
 
 def test_commands_find_the_members_in_force_through_an_old_file(in_process_nodes, tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
-    path.write_text(cluster_text(free_ports(6), STEADY + SMALL))
+    path.write_text(cluster_text(STEADY + SMALL))
 
     async def scenario() -> None:
         async with changed_cluster(path) as cluster:
@@ -92,7 +91,7 @@ def test_commands_find_the_members_in_force_through_an_old_file(in_process_nodes
 
 def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(in_process_nodes, tmp_path: Path) -> None:
     path, other = tmp_path / "cluster.toml", tmp_path / "other.toml"
-    path.write_text(cluster_text(free_ports(6), SMALL))
+    path.write_text(cluster_text(SMALL))
     other.write_text(path.read_text().replace('id = "test"', 'id = "production"'))
 
     async def scenario() -> None:
@@ -152,7 +151,7 @@ def test_where_two_ledgers_have_one_name_only_one_that_leads_alone_is_sent_anyth
 
 
 class LaggingNode(OneNode):
-    """Knows the account alice, and that a transfer changed it, but not that transfer. Keeps the questions."""
+    """Knows the account alice, and that a transfer changed it, but not that transfer. Keeps the queries."""
 
     def __init__(self, name: str, applied_index: int) -> None:
         super().__init__(name, applied_index=applied_index)
@@ -169,7 +168,7 @@ class LaggingNode(OneNode):
         return [None]
 
 
-def test_a_local_command_asks_one_node_only_that_with_the_newest_books() -> None:
+def test_a_local_command_asks_one_node_only_that_with_the_newest_ledger() -> None:
     nodes = [LaggingNode("n1", 7), LaggingNode("n2", 9), LaggingNode("n3", 8)]
     with listening(*nodes) as addresses:
         words = [word for address in addresses.values() for word in ("--address", address)]

@@ -12,7 +12,6 @@ from raftpay.admin.local_history import KnownHistory, data_directory, known_hist
 from raftpay.analytics.sql import run_sql
 from raftpay.errors import ConfigError
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.local.ports import free_ports
 from raftpay.replica.replay import replay
 from raftpay.storage.directory import DataDirectory, read_identity
 from raftpay.storage.journal import Journal
@@ -119,7 +118,7 @@ def test_another_nodes_directory_under_the_same_path_is_not_taken_for_the_one_na
 def count_of_the_last_payment(directories: dict[str, Path], folder: Path, *words: str) -> Result:
     """What `raftpay sql` says, with a cluster file that has these directories and nodes that do not run."""
     path = folder / "cluster.toml"
-    path.write_text(cluster_text(free_ports(6)).replace('id = "test"', f'id = "{CLUSTER}"'))
+    path.write_text(cluster_text(cluster_id=CLUSTER))
     for name, data in directories.items():
         (folder / name).symlink_to(data)
     query = f"SELECT count(*) AS found FROM transfers WHERE id = 't{PAYMENTS - 1}-0'"

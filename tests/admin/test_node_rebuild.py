@@ -14,7 +14,6 @@ from raftpay.admin.node_rebuild import put_aside
 from raftpay.config import load
 from raftpay.errors import DataDirectoryError, LocalClusterError
 from raftpay.local.control import SOCKET_NAME
-from raftpay.local.ports import free_ports
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import root
 from tests.admin.test_check import listening
@@ -26,7 +25,7 @@ from tests.server.cluster import cluster_text
 @pytest.fixture
 def cluster_file(tmp_path: Path) -> Path:
     path = tmp_path / "cluster.toml"
-    path.write_text(cluster_text(free_ports(6)))
+    path.write_text(cluster_text())
     return path
 
 
@@ -66,7 +65,7 @@ def test_without_another_leader_nothing_is_put_aside(cluster_file: Path) -> None
 
 def test_an_election_is_waited_for(cluster_file: Path) -> None:
     class Elected(OneNode):
-        """Leads from the second question on."""
+        """Leads from the second query on."""
 
         def answer(self, method: str) -> dict[str, Any]:
             told = super().answer(method)

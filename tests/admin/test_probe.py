@@ -6,13 +6,12 @@ from pathlib import Path
 
 from raftpay.admin.probe import readiness_problem, wait_for
 from raftpay.config import parse
-from raftpay.local.ports import free_ports
 from tests.server.cluster import STEADY, Cluster, cluster_text, run_scenario
 
 
 def test_no_node_is_ready_while_the_leader_takes_no_payments(in_process_nodes, tmp_path: Path) -> None:
     async def scenario() -> None:
-        cluster = Cluster(parse(cluster_text(free_ports(6), STEADY), tmp_path / "cluster.toml"))
+        cluster = Cluster(parse(cluster_text(STEADY), tmp_path / "cluster.toml"))
         try:
             await cluster.start()
             leader, addresses = await cluster.leader(), cluster.config.client_addresses

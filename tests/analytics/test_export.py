@@ -266,7 +266,7 @@ def restored(path, folder, **options):
     return config.nodes["n1"].data
 
 
-def test_an_export_that_lost_no_row_goes_on_after_a_restore_and_dates_its_act(path, whole, tmp_path, out):
+def test_an_export_that_lost_no_row_goes_on_after_a_restore_and_dates_its_audit_event(path, whole, tmp_path, out):
     exported(path, out, START + DAY)
     successor = restored(path, tmp_path)
     with pytest.raises(Rejected, match="a restore"):

@@ -169,7 +169,7 @@ def test_failed_ids_and_segments_can_be_asked_for(sealed: Sealed) -> None:
 
 
 @pytest.mark.long
-def test_ordinary_questions_pass(sealed: Sealed) -> None:
+def test_ordinary_queries_pass(sealed: Sealed) -> None:
     for query in (
         "DESCRIBE transfers",
         "SHOW TABLES",
@@ -280,7 +280,7 @@ def test_the_command_prints_a_table_or_json_and_says_how_far_it_reaches(sealed: 
     assert (line["rows"], line["total"]) == (90, total)
 
 
-def test_the_command_ends_with_2_for_a_bad_question_and_names_what_is_no_data_directory(
+def test_the_command_ends_with_2_for_a_bad_query_and_names_what_is_no_data_directory(
     sealed: Sealed, tmp_path: Path
 ) -> None:
     bad = raftpay("sql", "DELETE FROM transfers", "--data", str(sealed.path))
@@ -292,7 +292,7 @@ def test_the_command_ends_with_2_for_a_bad_question_and_names_what_is_no_data_di
     assert "it is not a node's data directory" in nothing.stderr
 
 
-def test_a_question_that_takes_too_long_can_be_interrupted(sealed: Sealed) -> None:
+def test_a_query_that_takes_too_long_can_be_interrupted(sealed: Sealed) -> None:
     query = "SELECT count(*) FROM range(100000000) a, range(100000000) b WHERE hash(a.range, b.range) = 3"
     script = (
         "import os, signal, sys, threading; from pathlib import Path; from raftpay.analytics.sql import run_sql\n"

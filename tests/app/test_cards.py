@@ -88,7 +88,7 @@ def test_an_id_that_captured_one_leg_does_not_pass_for_the_capture_of_all(sale, 
     assert client.post_transaction(f"{sale}-a", sale).result.wire_name == "exists_with_different_legs"
 
 
-def test_a_forced_capture_closes_no_account_for_good(sale, client):
+def test_a_forced_capture_closes_no_account_permanently(sale, client):
     leg = Transfer("", sale, "shop", 0, flags=TransferFlag.PENDING | TransferFlag.CLOSING_DEBIT)
     assert client.reverse_transaction(f"{sale}-a", sale)
     assert client.create_transaction(Transaction(f"{sale}-b", [leg]))
@@ -103,7 +103,7 @@ def test_a_capture_that_cannot_look_does_not_deny_an_earlier_one(sent_before, er
 
 
 @pytest.mark.parametrize("way", ["python", "http", "options"])
-def test_a_credit_line_is_withdrawn_and_its_account_closed_for_good(way, sale, client, web):
+def test_a_credit_line_is_withdrawn_and_its_account_closed_permanently(way, sale, client, web):
     withdraw, close = {
         "python": (
             lambda: client.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, sale, 50),
@@ -223,7 +223,7 @@ def test_what_is_unclear_is_not_sent(line, message):
 
 
 def test_a_reader_that_knows_only_the_events_of_0_3_0_gets_every_balance_right(sale, client, web):
-    for name in ("forced", "a hold that changes", "the rest", "closed for good", "value dates"):
+    for name in ("forced", "a hold that changes", "the rest", "closed permanently", "value dates"):
         entered(by_client, CASES[name][0], client, web)
     run("transfer", f"--post={sale}/0", "0.04", "--keep-rest")
     cursor = client.changes_page("end").cursor

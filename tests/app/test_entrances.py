@@ -102,7 +102,7 @@ CASES = {
         ),
         "0.90 -0.10 -0.80 0.07 -0.07",
     ),
-    "closed for good": (
+    "closed permanently": (
         case(
             {},
             move("bank", "ann", 5),

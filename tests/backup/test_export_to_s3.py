@@ -1,4 +1,4 @@
-"""`raftpay export` to a real S3 server. The other tests of the export are in tests/export/."""
+"""`raftpay export` to a real S3 server. The other tests of the export are in tests/analytics/."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -111,7 +111,7 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
     run_scenario(scenario)
 
 
-def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_books(
+def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_ledger(
     run_cluster: RunCluster, tmp_path: Path
 ) -> None:
     target, away = tmp_path / "target", tmp_path / "away"

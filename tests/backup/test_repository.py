@@ -49,7 +49,7 @@ BOOTSTRAP_ID = 7
 
 @pytest.fixture(scope="module")
 def digests() -> dict[int, str]:
-    """Of the books after each entry, by a ledger that only applies."""
+    """Return the digest after each entry, from a ledger that only applies the log."""
     ledger = Ledger(sizes=SIZES)
     machine, found = LedgerStateMachine(ledger), {}
     for index, payload in enumerate(commands(), 2):
@@ -101,7 +101,7 @@ def cluster(tmp_path: Path, cluster_id: str = CLUSTER) -> ClusterConfig:
     return parse(render_local(cluster_id=cluster_id, ports=ports), tmp_path / "new" / "cluster.toml")
 
 
-def test_the_books_after_any_entry_are_those_of_a_replay_to_it(
+def test_the_ledger_after_any_entry_is_that_of_a_replay_to_it(
     tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState], digests: dict[int, str]
 ) -> None:
     for index in (SNAPSHOT_AT - 5, SNAPSHOT_AT + 3, LAST):
@@ -217,7 +217,7 @@ def test_an_interrupted_backup_does_not_count_and_is_continued(
     assert interruptions == sum(file.is_file() for file in target.rglob("*")) > 4
 
 
-def test_books_that_differ_from_the_nodes_are_not_restored(
+def test_a_ledger_that_differs_from_the_nodes_is_not_restored(
     tmp_path: Path, path: Path, target: Path, backups: BackupRepository, digests: dict[int, str]
 ) -> None:
     take_backup(path, backups, lambda: AppliedState(BOOTSTRAP_ID, LAST, "the memory of a node that went wrong"))
@@ -318,7 +318,7 @@ def test_sealed_files_far_away_are_read_side_by_side(
         assert state.index == LAST
 
 
-def test_without_the_newest_snapshot_the_same_books_are_restored_from_an_older_one(
+def test_without_the_newest_snapshot_the_same_ledger_is_restored_from_an_older_one(
     tmp_path: Path,
     target: Path,
     backups: BackupRepository,
@@ -399,7 +399,7 @@ def test_a_directory_that_was_not_filled_to_the_end_is_not_started(
         DataDirectory.open(config.node("n1").data, cluster_id=CLUSTER, node_name="n1")
 
 
-def test_books_of_another_cluster_are_not_restored(
+def test_the_ledger_of_another_cluster_is_not_restored(
     tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(LAST)
@@ -420,7 +420,7 @@ def test_a_standby_is_not_restored_to_an_earlier_point(tmp_path: Path, target: P
 
 
 def test_a_backup_with_nothing_but_the_entry_of_empty_disks_is_not_restored() -> None:
-    """Seed 3031: a node that lost its disk got the log after that entry, and not the books' epoch."""
+    """Seed 3031: a node that lost its disk got the log after that entry, and not the ledger's epoch."""
     nothing = RebuiltLedger("test", 1, BOOTSTRAP_INDEX, 0, 0, None)  # type: ignore[arg-type]  # it is not looked at
 
     with pytest.raises(Rejected, match="nothing to restore"):

@@ -65,7 +65,7 @@ def fill(backups: BackupRepository, dice: random.Random) -> dict[int, int]:
 
 
 def check_points(backups: BackupRepository, indexes: Iterable[int]) -> None:
-    """The books after each of these entries can be rebuilt of objects that are there."""
+    """The ledger after each of these entries can be rebuilt of objects that are there."""
     history, snapshots = backups.history(*KEY), backups.store.list(snapshots_folder(*KEY))
     for index in indexes:
         found = history.recipe(index)
@@ -111,7 +111,7 @@ def test_the_last_state_stays_however_old_it_is(backups: BackupRepository) -> No
     }
 
 
-def test_a_founding_leaves_as_a_whole_when_a_later_one_has_taken_its_place(backups: BackupRepository) -> None:
+def test_a_cluster_leaves_as_a_whole_when_a_later_one_has_taken_its_place(backups: BackupRepository) -> None:
     for bootstrap, day in ((7, 1), (8, 20)):
         backups.clock_ns = lambda day=day: day * DAY_NS
         put_log(backups, 1, 4, bootstrap)

@@ -1,4 +1,4 @@
-"""Which books a backup has once another cluster has taken them over."""
+"""Which ledger a backup has once another cluster has taken over."""
 
 from pathlib import Path
 
@@ -23,14 +23,14 @@ CLUSTER, FIRST, SUCCESSOR = "pay-1", 7, 8
 
 @pytest.fixture
 def backups(tmp_path: Path) -> BackupRepository:
-    """Of a cluster that was replaced on the first day, and has backed up its closed books ever since."""
+    """Of a cluster that was replaced on the first day, and has backed up its closed ledger ever since."""
     backups = BackupRepository(FolderStore(tmp_path))
     SuccessorRecord(backups.store, CLUSTER, FIRST).claim(SUCCESSOR)
     put_state(backups, 60, 4, 9, FIRST)
     return backups
 
 
-def test_the_books_are_those_of_the_heir_however_long_the_old_cluster_backs_up(backups: BackupRepository) -> None:
+def test_the_ledger_is_that_of_the_successor_however_long_the_old_cluster_backs_up(backups: BackupRepository) -> None:
     put_state(backups, 2, 4, 20, SUCCESSOR)
 
     expire(backups, CLUSTER, keep_days=7, now_ns=60 * DAY_NS)
@@ -39,14 +39,16 @@ def test_the_books_are_those_of_the_heir_however_long_the_old_cluster_backs_up(b
     assert backups.history(CLUSTER, FIRST).end == 9
 
 
-def test_books_without_a_founding_are_not_the_heir_of_a_cluster_that_has_none(backups: BackupRepository) -> None:
+def test_a_ledger_without_a_bootstrap_id_is_not_the_successor_of_a_cluster_that_has_none(
+    backups: BackupRepository,
+) -> None:
     put_state(backups, 1, 4, 5, 0)
     put_state(backups, 61, 4, 20, SUCCESSOR)
 
     assert backups.history(CLUSTER).bootstrap_id == SUCCESSOR
 
 
-def test_old_books_are_not_restored_unnoticed_if_the_heir_has_its_backup_elsewhere(
+def test_an_old_ledger_is_not_restored_unnoticed_if_the_successor_has_its_backup_elsewhere(
     backups: BackupRepository, tmp_path: Path
 ) -> None:
     config = tmp_path / "cluster.toml"
@@ -57,7 +59,7 @@ def test_old_books_are_not_restored_unnoticed_if_the_heir_has_its_backup_elsewhe
     assert (done.exit_code, "add --founding 7" in done.stderr) == (ExitCode.REFUSED, True), done.output
 
 
-def test_a_flipped_bit_names_no_other_heir(backups: BackupRepository, tmp_path: Path) -> None:
+def test_a_flipped_bit_names_no_other_successor(backups: BackupRepository, tmp_path: Path) -> None:
     (path,) = tmp_path.glob("end-*/heir")
     path.write_bytes(b"9" + path.read_bytes()[1:])
 

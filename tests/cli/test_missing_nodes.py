@@ -43,7 +43,7 @@ def test_without_a_majority_writes_are_not_committed_and_status_says_so(cluster:
     assert "Traceback" not in created.stderr
 
 
-def test_one_node_answers_from_its_own_books_if_asked_to(cluster: LocalCluster) -> None:
+def test_one_node_answers_from_its_own_ledger_if_asked_to(cluster: LocalCluster) -> None:
     account_id = open_account()
     leader = cluster.wait_leader()
     followers = [name for name in cluster.names if name != leader]

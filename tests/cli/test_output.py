@@ -27,7 +27,7 @@ from tests.payments.scripted_node import Fate, ScriptedNode
 END_S = 60.0
 
 # Commands that change nothing. Every other one has to be in `CHANGES`.
-QUESTIONS = {
+QUERIES = {
     ("doctor",),
     ("account", "show"),
     ("account", "list"),
@@ -65,7 +65,7 @@ QUESTIONS = {
     ("tail",),
     ("transaction", "show"),
 }
-# These last; how they end is tried in cluster/test_up.py, testing/test_demo.py and tests/drills.
+# These last; how they end is tried in cluster/test_up.py, testing/test_demo.py and tests/lab/drills.
 DRILLS = {
     ("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site", "harmless")
 }
@@ -194,7 +194,7 @@ def paid(cluster: LocalCluster, *, reference: str) -> list[TransferRecord]:
 
 
 def test_every_command_changes_nothing_or_is_tried_with_a_full_disk() -> None:
-    changing = set(all_commands()) - QUESTIONS - LASTING - ACCESS - ALIKE
+    changing = set(all_commands()) - QUERIES - LASTING - ACCESS - ALIKE
 
     assert [
         words for words in changing if not any(f"{one} ".startswith(f"{' '.join(words)} ") for one in CHANGES)
@@ -280,7 +280,7 @@ def test_a_terminal_in_ascii_shows_every_reference(cluster: LocalCluster) -> Non
     assert json.loads(document.stdout)["transfer"]["reference"] == "Zürich"
 
 
-def test_a_question_whose_answer_is_lost_ends_with_its_own_code(cluster: LocalCluster, full: int, unread: int) -> None:
+def test_a_query_whose_answer_is_lost_ends_with_its_own_code(cluster: LocalCluster, full: int, unread: int) -> None:
     environment = {"RAFTPAY_CONFIG": str(cluster.config_path)}
 
     for words in (["statement", "bank"], ["status", "--json"]):
@@ -292,7 +292,7 @@ def test_a_question_whose_answer_is_lost_ends_with_its_own_code(cluster: LocalCl
 
 
 def test_ctrl_c_between_the_answer_and_its_output_ends_with_0(processes) -> None:
-    # The transfer is made; then the command asks how it stands in the books, and gets no answer.
+    # The transfer is made; then the command asks how it stands in the ledger, and gets no answer.
     with ScriptedNode(lambda number: Fate.ANSWER if number == 1 else Fate.SILENCE) as node:
         node.ledger.apply(Command(1, [CreateAccounts([Account("bank", "EUR"), Account("alice", "EUR")])]))
         words = ["--address", node.address, "transfer", "bank", "alice", "1.00", "EUR", "--id", "x"]

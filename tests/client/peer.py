@@ -2,6 +2,9 @@
 
 It keeps ids the way the ledger does (`created` once, `exists` after), so that a test sees whether anything happened
 twice. What it does with the next requests is its script; without one it answers everything.
+
+A real node cannot replace it, because a test must choose each reply, including those that a real node gives only in a
+rare race.
 """
 
 import asyncio

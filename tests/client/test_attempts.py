@@ -302,7 +302,7 @@ def test_an_answer_that_cannot_be_read_leaves_the_outcome_unknown(result: object
 
 
 @pytest.mark.parametrize("trouble", [hang_up_before, refuse("unknown"), stay_silent])
-def test_an_act_that_may_have_happened_is_not_repeated(trouble: Action) -> None:
+def test_an_admin_action_that_may_have_happened_is_not_repeated(trouble: Action) -> None:
     async def test() -> None:
         async with peers() as (node,), AsyncClient([node.address], silence_s_max=0.5) as client:
             node.usual = trouble
@@ -315,7 +315,7 @@ def test_an_act_that_may_have_happened_is_not_repeated(trouble: Action) -> None:
     run(test)
 
 
-def test_an_act_that_did_not_happen_is_repeated() -> None:
+def test_an_admin_action_that_did_not_happen_is_repeated() -> None:
     async def test() -> None:
         async with peers() as (node,), AsyncClient([node.address]) as client:
             node.script.extend([refuse("unavailable"), answer_with([5, 0])])
@@ -329,7 +329,7 @@ def test_an_act_that_did_not_happen_is_repeated() -> None:
 
 
 @pytest.mark.parametrize("trouble", [hang_up_before, refuse("unknown"), refuse("unavailable"), stay_silent])
-def test_a_question_is_asked_again_and_never_happens(trouble: Action) -> None:
+def test_a_query_is_asked_again_and_never_happens(trouble: Action) -> None:
     async def test() -> None:
         async with peers() as (node,), AsyncClient([node.address], silence_s_max=0.5) as client:
             node.script.extend([trouble, answer_with([None])])
@@ -343,7 +343,7 @@ def test_a_question_is_asked_again_and_never_happens(trouble: Action) -> None:
 
 
 @pytest.mark.parametrize("trouble", [hang_up_before, refuse("unavailable"), refuse("not_leader", leader="127.0.0.1:9")])
-def test_a_question_to_one_node_is_asked_once(trouble: Action) -> None:
+def test_a_query_to_one_node_is_asked_once(trouble: Action) -> None:
     async def test() -> None:
         async with peers(2) as (node, other), AsyncClient([other.address]) as client:
             node.usual = trouble
@@ -356,7 +356,7 @@ def test_a_question_to_one_node_is_asked_once(trouble: Action) -> None:
     run(test)
 
 
-def test_a_question_to_a_dead_node_fails_at_once() -> None:
+def test_a_query_to_a_dead_node_fails_at_once() -> None:
     async def test() -> None:
         gone = await free_address()
         async with AsyncClient([gone]) as client:
@@ -370,7 +370,7 @@ def test_a_question_to_a_dead_node_fails_at_once() -> None:
     run(test)
 
 
-def test_local_questions_are_spread_over_the_nodes() -> None:
+def test_local_queries_are_spread_over_the_nodes() -> None:
     async def test() -> None:
         async with peers(3) as nodes, AsyncClient([node.address for node in nodes]) as client:
             for node in nodes:

@@ -449,12 +449,12 @@ def test_closing_ends_every_call_with_the_truth() -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         sent = await held(node, client)
         waiting = asyncio.create_task(client.create_transfers([transfer(1)]))
-        question = asyncio.create_task(client.lookup_accounts(["a"]))
+        query = asyncio.create_task(client.lookup_accounts(["a"]))
         node.usual = stay_silent
         await node.wait_for_requests(3)
 
         await client.close()
-        errors = await asyncio.gather(*sent, waiting, question, return_exceptions=True)
+        errors = await asyncio.gather(*sent, waiting, query, return_exceptions=True)
 
         assert [type(error) for error in errors] == [OutcomeUnknown, OutcomeUnknown, NotCommitted, NotCommitted]
         assert all("closed" in str(error) for error in errors)

@@ -243,7 +243,7 @@ def test_what_an_earlier_program_may_have_sent_is_never_denied() -> None:
     run(test)
 
 
-def test_a_refusal_for_good_ends_the_doubt() -> None:
+def test_a_permanent_refusal_ends_the_doubt() -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         await left_in_doubt(node, client, "t1", "t2")
         node.usual = answer_with((1, bytes([EXCEEDS_CREDITS, 0])))
@@ -259,7 +259,7 @@ def test_a_refusal_for_good_ends_the_doubt() -> None:
 
 
 @pytest.mark.parametrize(("trouble", "look"), [(hang_up_after, "the account"), (refuse("unknown"), "the account")])
-def test_an_act_that_may_have_happened_stays_open_until_it_succeeds(trouble: Action, look: str) -> None:
+def test_an_admin_action_that_may_have_happened_stays_open_until_it_succeeds(trouble: Action, look: str) -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         node.script.append(trouble)
         first = await error_of(client.operate(OperatorAction.FREEZE, "a"))

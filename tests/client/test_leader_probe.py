@@ -33,15 +33,15 @@ def run(test: Callable[[Peer, Peer, AsyncClient], Coroutine[object, object, None
 
 
 def tell(status: NodeStatus) -> Action:
-    """Answer the question for the status; carry out everything else."""
+    """Answer the status request; carry out everything else."""
 
-    def act(arrival: Arrival) -> None:
+    def action(arrival: Arrival) -> None:
         if arrival.method == "status":
             arrival.answer_with(status)
         else:
             arrival.answer()
 
-    return act
+    return action
 
 
 def status_of(node: Peer, **fields: object) -> NodeStatus:

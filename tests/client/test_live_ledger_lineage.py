@@ -1,4 +1,4 @@
-"""Which books a client knows: those of the first cluster that can have told it of a payment."""
+"""Which ledger a client knows: that of the first cluster that can have told it of a payment."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tests.client.peer import answer_with, peers, refuse
 LINEAGE = 5
 
 
-def test_a_standby_is_told_which_books_a_client_pays_in_before_it_can_take_over() -> None:
+def test_a_standby_is_told_which_ledger_a_client_pays_in_before_it_can_take_over() -> None:
     """Else it would make payments again that were lost with the first cluster."""
 
     async def scenario() -> None:
@@ -30,7 +30,7 @@ def test_a_standby_is_told_which_books_a_client_pays_in_before_it_can_take_over(
     asyncio.run(scenario())
 
 
-def test_a_client_that_began_before_the_books_were_opened_learns_which_they_are() -> None:
+def test_a_client_that_began_before_the_ledger_was_opened_learns_which_it_is() -> None:
     """Else it would not notice that payments are missing after the next restore."""
 
     async def scenario() -> None:
@@ -51,7 +51,7 @@ def test_a_client_that_began_before_the_books_were_opened_learns_which_they_are(
 
 
 def test_a_new_client_that_meets_a_node_without_the_latest_entry_can_pay() -> None:
-    """A node that still takes the books for closed names their old lineage."""
+    """A node that still takes the ledger for closed names their old lineage."""
 
     async def scenario() -> None:
         async with peers(2) as (late, leader), AsyncClient([late.address]) as client:

@@ -1,4 +1,4 @@
-"""Questions: what goes over the wire, and what comes back as typed records."""
+"""Queries: what goes over the wire, and what comes back as typed records."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -104,7 +104,7 @@ FULL_QUERY = {
         (lambda c: c.status(), "status", [], STATUS),
     ],
 )
-def test_a_question_and_its_answer(
+def test_a_query_and_its_answer(
     call: Callable[[AsyncClient], Coroutine[object, object, object]], method: str, params: list, answer: object
 ) -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
@@ -126,7 +126,9 @@ def test_a_question_and_its_answer(
         (lambda c: c.operate(OperatorAction.SET_OVERDRAFT_LIMIT, "a", overdraft_limit=500), [3, "a", 500]),
     ],
 )
-def test_an_act_and_its_outcome(call: Callable[[AsyncClient], Coroutine[object, object, object]], params: list) -> None:
+def test_an_admin_action_and_its_outcome(
+    call: Callable[[AsyncClient], Coroutine[object, object, object]], params: list
+) -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         node.usual = answer_with([77, 3])
 
@@ -159,7 +161,7 @@ def test_a_field_of_a_later_release_is_no_hindrance() -> None:
     run(test)
 
 
-def test_questions_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.client.core.QUERIES_IN_FLIGHT_MAX", 3)
 
     async def test(node: Peer, client: AsyncClient) -> None:

@@ -37,9 +37,9 @@ class Background:
     def wait_for_requests(self, count: int) -> None:
         asyncio.run_coroutine_threadsafe(self.node.wait_for_requests(count), self._loop).result(LIMIT_S)
 
-    def do(self, act: Callable[[], object]) -> None:
+    def do(self, action: Callable[[], object]) -> None:
         async def acting() -> None:
-            act()
+            action()
 
         asyncio.run_coroutine_threadsafe(acting(), self._loop).result(LIMIT_S)
 

@@ -1,4 +1,4 @@
-"""A file of payments that was paid, and is paid again after the books were restored to the middle of it."""
+"""A file of payments that was paid, and is paid again after the ledger was restored to the middle of it."""
 
 from pathlib import Path
 

@@ -43,9 +43,9 @@ def cut_off_and_replace(old: LocalCluster, way: Path, new: LocalCluster) -> None
         assert len(list(payers.acknowledged())) == len(ids)
 
         # What is missing is what came after the time that the standby names, and nothing else.
-        time_of_books = successor.opening().epoch.time
+        ledger_time = successor.opening().epoch.time
         there, here = look_up(client, ids), look_up(successor, ids)
-        late = [record is not None and record.timestamp > time_of_books for record in there]
+        late = [record is not None and record.timestamp > ledger_time for record in there]
         assert None not in there
         assert [record is None for record in here] == late
 

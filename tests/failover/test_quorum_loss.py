@@ -58,7 +58,7 @@ def pay_until_the_end(cluster: LocalCluster, *, is_stale: bool) -> tuple[str, Pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_stale", [False, True])
-def test_all_that_was_certainly_acknowledged_is_in_the_new_books(tmp_path: Path, is_stale: bool) -> None:
+def test_all_that_was_certainly_acknowledged_is_in_the_new_ledger(tmp_path: Path, is_stale: bool) -> None:
     with LocalCluster(tmp_path / "old", settings=QUICK) as old:
         old.wait_ready()
         left, payers = pay_until_the_end(old, is_stale=is_stale)
@@ -94,7 +94,7 @@ def content(path: Path) -> dict[str, bytes]:
 
 
 def check(directory: Path, plan: dict[str, Any], payers: Payers, opening: str) -> None:  # Any: what json carries
-    """Compare the new books with what clients were told."""
+    """Compare the new ledger with what clients were told."""
     told = {payers.transfer(number).id: payers.acknowledged_at(number) or 0 for number in payers.acknowledged()}
     debit, credit, *_ = payers.accounts
     with LocalCluster(directory) as new:

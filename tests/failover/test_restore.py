@@ -49,7 +49,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_i
     settings = f'{SETTINGS}[backup]\ntarget = "{bucket}"\nkey = "{tmp_path}/backup.key"\n'
     with LocalCluster(tmp_path / "old", settings=settings) as old:
         old.wait_ready()
-        founded = {status.founding_id for status in map(old.probe, old.names) if status}
+        bootstrapped = {status.founding_id for status in map(old.probe, old.names) if status}
         acknowledged = pay_and_back_up(old, bucket)
         beside = tmp_path / "beside.toml"
         beside.write_text(old.config_path.read_text())
@@ -72,7 +72,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_i
         with Client(new.addresses) as client:
             found = [record for n in range(0, len(ids), 1000) for record in client.lookup_transfers(ids[n : n + 1000])]
             again = client.create_transfers([last, Transfer("new", last.debit_account, last.credit_account, 1)])
-        founded_anew = {status.founding_id for status in map(new.probe, new.names) if status}
+        bootstrapped_anew = {status.founding_id for status in map(new.probe, new.names) if status}
         ledger_check = check_ledgers({name: new.address(name) for name in new.names}, deadline_s=20)
         new.kill_all()
     # The old nodes' directories are not where this file says, but they answer.
@@ -81,8 +81,8 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_i
     assert verified[0]["is_good"]
     assert described["transfers"] >= len(ids)
     assert [outcome.result for outcome in again] == [CreateTransferResult.EXISTS, CreateTransferResult.CREATED]
-    # Nodes of another founding turn each other away.
-    assert (len(founded), len(founded_anew), founded & founded_anew) == (1, 1, set())
+    # Nodes of another bootstrap id turn each other away.
+    assert (len(bootstrapped), len(bootstrapped_anew), bootstrapped & bootstrapped_anew) == (1, 1, set())
     assert (ledger_check.is_good, ledger_check.unreachable) == (True, [])
     assert (opening["due_count"], again_opened.exit_code) == (0, ExitCode.DONE_BEFORE)
 

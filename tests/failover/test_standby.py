@@ -57,7 +57,7 @@ def has(node: Node, *ids: str) -> bool:
     return None not in node.replica.ledger.lookup_transfers(ids)
 
 
-def test_a_standby_has_the_books_of_the_cluster_that_it_follows(both: Both) -> None:
+def test_a_standby_has_the_ledger_of_the_cluster_that_it_follows(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, standby):
             await pay(client, "t1", "t2")
@@ -129,7 +129,7 @@ def test_whoever_leads_a_standby_reports_that_nothing_is_backed_up(both: Both, m
     run_scenario(scenario)
 
 
-def test_books_that_are_opened_without_the_cluster_that_they_followed_end_with_their_last_payment(both: Both) -> None:
+def test_a_ledger_that_is_opened_without_the_cluster_that_it_followed_ends_with_its_last_payment(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (_, client, standby):
             await pay(client, "late")
@@ -138,7 +138,7 @@ def test_books_that_are_opened_without_the_cluster_that_they_followed_end_with_t
             for node in list(standby.nodes.values()):
                 await standby.close_node(node)
 
-            async with running(Cluster(replace(standby.config, standby=None), is_founded=True)) as alone:
+            async with running(Cluster(replace(standby.config, standby=None), is_bootstrapped=True)) as alone:
                 leader = await alone.leader()
                 new = await alone.client(leader)
                 shown = (await new.call("opening"))["epoch"]["time"]
@@ -191,10 +191,10 @@ def test_a_switch_loses_nothing(both: Both) -> None:
 
             assert refusal.code in ("unavailable", "unknown")
             assert has(successor, *paid)
-            # Who knew the old books may go on: nothing is missing.
+            # Who knew the old ledger may go on: nothing is missing.
             assert (await new.call("greet", 0))["lineage"] == 0
             await pay(new, "after")
-            # The old ones are closed for good, and their answers would be old.
+            # The old ones are closed permanently, and their answers would be old.
             await until(lambda: all(node.replica.machine.epoch.successor for node in old.nodes.values()))
             assert (await client.refusal("lookup_transfers", ["t0"]))[0] == "unavailable"
             assert (await client.refusal("open_books"))[0] == "invalid"
@@ -209,7 +209,7 @@ def waiting_reads(node: Node) -> list[Iterator[None]]:
     return waiting
 
 
-def test_a_query_that_waited_during_a_switch_is_not_answered_from_the_old_books(both: Both) -> None:
+def test_a_query_that_waited_during_a_switch_is_not_answered_from_the_old_ledger(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, standby):
             leader = await old.leader()
@@ -226,7 +226,7 @@ def test_a_query_that_waited_during_a_switch_is_not_answered_from_the_old_books(
     run_scenario(scenario)
 
 
-def test_only_a_confirmed_leader_says_whether_books_are_open(both: Both) -> None:
+def test_only_a_confirmed_leader_says_whether_the_ledger_is_open(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, _):
             waiting = waiting_reads(await old.leader())
@@ -247,7 +247,7 @@ def test_after_an_election_a_standby_knows_that_it_was_told_to_take_over(both: B
             await until(lambda: first.service.reporter.following().time)
             leader = await old.leader()
             assert leader.fence is not None
-            await leader.fence.stop()  # it does not close its books
+            await leader.fence.stop()  # it does not close its ledger
             assert (await (await standby.client(first)).refusal("take_over"))[0] == "unknown"
             await standby.close_node(first)
 
@@ -267,7 +267,7 @@ def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
             leader, first = await old.leader(), await standby.leader()
             dying: list[asyncio.Task[None]] = []
             assert leader.fence is not None
-            # It has seen its heir, and cannot close the books any more.
+            # It has seen its successor, and cannot close the ledger any more.
             leader.service.group_commit.proposer.propose = lambda *_: (
                 dying or dying.append(asyncio.create_task(old.close_node(leader)))
             )
@@ -287,12 +287,12 @@ def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
     run_scenario(scenario)
 
 
-def test_a_standby_whose_books_differ_stops_following(both: Both) -> None:
+def test_a_standby_whose_ledger_differs_stops_following(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, standby):
             successor = await standby.leader()
             for node in old.nodes.values():
-                node.replica.ledger.sample = lambda: 1  # type: ignore[method-assign]  # as if other books were there
+                node.replica.ledger.sample = lambda: 1  # type: ignore[method-assign]  # as if another ledger were there
 
             async def pay_on() -> None:
                 """There is a sample for each second."""

@@ -1,7 +1,7 @@
 """`python -m tests.failpoints`: as test_steps.py, at more steps and one at a time. Part of `make faults`.
 
-Each page of a file is a step of its own, and an act is told from the same one within another; every kill is followed by
-a start that is left alone and looked at. Takes some minutes.
+Each page of a file is a step of its own, and a nested operation has separate steps for each of its callers. After each
+kill the node starts undisturbed, and is checked. This takes some minutes.
 """
 
 import shutil

@@ -27,7 +27,7 @@ DEADLINE_S = 60.0
 SIZES = WindowSizes(block_entries=50, segment_entries=250)
 ACCOUNTS = 20
 BATCH = 50
-# Long ones, so that the log grows faster than the books.
+# Long ones, so that the log grows faster than the ledger.
 REFERENCE = "r" * 140
 
 
@@ -125,7 +125,7 @@ class FailpointCluster(LocalCluster):
         return self.applied(self.victim.name) >= max(self.applied(name) for name in self.healthy())
 
     def check(self) -> None:
-        """All nodes answer, and have the same books, which balance."""
+        """All nodes answer, and have the same ledger, which balances."""
         state = check_ledgers({name: self.address(name) for name in self.names}, deadline_s=DEADLINE_S)
         assert (state.unreachable, state.is_balanced, state.has_equal_digests) == ([], True, True), self.log_tail(
             self.victim.name
@@ -158,7 +158,7 @@ class FailpointCluster(LocalCluster):
             assert [cut.problems for cut in cuts] == [[]] * len(cuts), name
 
     def check_backup(self) -> None:
-        """It has every acknowledged transfer, and books like those that the nodes had. Nobody pays meanwhile."""
+        """It has every acknowledged transfer, and a ledger like the one that the nodes had. Nobody pays meanwhile."""
         backups, applied = BackupRepository(FolderStore(self.backup)), self.applied(self.healthy()[0])
         for _ in until("everything is backed up"):
             history = backups.history(self.config.cluster_id)

@@ -1,8 +1,8 @@
 """`python -m tests.failpoints.recoveries`: a restore and a forced recovery, killed at each change of a disk.
 
-Wherever they end, what they read is unchanged, and no node starts with part of the books: its directory is empty, it is
-refused, or all directories are complete. Then what is left is deleted, as docs/guides/restore.md says, and they run
-again.
+Wherever they end, what they read is unchanged, and no node starts with part of the ledger: its directory is empty, it
+is refused, or all directories are complete. Then what is left is deleted, as docs/recover/restore.md says, and they
+run again.
 """
 
 import argparse
@@ -69,7 +69,7 @@ def is_killed(recover: Callable[[], object], steps: Path, every: int) -> bool:
 
 
 def starting(config: ClusterConfig, digest: str) -> int:
-    """How many nodes would start with books, which must be the right ones."""
+    """How many nodes would start with a ledger, which must be the right one."""
     found = 0
     for member in config.nodes.values():
         try:
@@ -106,7 +106,9 @@ def kill_both(folder: Path, every: int) -> None:
         assert starting(config, plan.digest) == len(config.nodes)
         assert kills.keys() >= {0, 1, 2}, kills
         shutil.rmtree(config.path.parent)
-        print(f"{name}: killed at {kills.total()} steps, and no node would have started with other books", flush=True)
+        print(
+            f"{name}: killed at {kills.total()} steps, and no node would have started with another ledger", flush=True
+        )
 
 
 def main() -> None:

@@ -70,7 +70,7 @@ def begin_again(cluster: FailpointCluster) -> None:
 
 
 def settle(cluster: FailpointCluster) -> None:
-    """It lives, has the same books as the others, and no file that is half done."""
+    """It lives, has the same ledger as the others, and no file that is half done."""
     cluster.victim.arm(is_armed=False)
     for _ in until("the victim has what the others have, and leaves nothing half done"):
         if cluster.victim.has_ended():

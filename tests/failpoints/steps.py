@@ -1,8 +1,8 @@
 """Where a process may end: the steps of what changes the disk, named by who asks for them.
 
-A disk that is watched knows of each change which act it belongs to, by the functions that are under way. So no line of
-the product knows of failpoints, and no step has to be listed: whatever an act does to the disk is one. A step is killed
-at once, before it is done; a write of more than a sector a second time, half done.
+A watched disk tells from the call stack which operation a change belongs to. So the product has no failpoints, and no
+step has to be listed: every change that an operation makes to the disk is one. The process is killed before each step,
+and a second time halfway through a write of more than a sector.
 """
 
 import os
@@ -16,8 +16,8 @@ from typing import Final
 
 from raftpay.storage.disk import SECTOR_BYTES, RealDisk, RealFile
 
-# The functions that stand for an act, by their qualified names.
-ACTS: Final = {
+# The functions that stand for an operation, by their qualified names.
+OPERATIONS: Final = {
     "Replica.__init__": "start",
     "Replica.join": "start",
     "SnapshotStore.write": "snapshot",
@@ -45,8 +45,8 @@ _DIFFERENCES: Final = re.compile(r"[0-9a-f]{8,}|[0-9]+|(?<=-)(?:transfers|accoun
 class Failpoints:
     """Of one process. folder: where it is told of what was done before, and tells what it does.
 
-    is_thorough: each change of each kind of file is a step of its own, and an act is another one within each act that
-    asks for it. Otherwise a step is the first change of its kind that an act makes.
+    is_thorough: each change of each kind of file is a step of its own, and a nested operation has separate steps for
+    each caller. Otherwise a step is the first change of its kind that an operation makes.
     """
 
     def __init__(self, folder: Path, *, is_thorough: bool) -> None:
@@ -56,7 +56,7 @@ class Failpoints:
         self._done = set(done.read_text().splitlines())
         # Held from the first end on: until the signal takes effect, other threads come to steps, too.
         self._ending = threading.Lock()
-        # Of each act and thread the latest frame, and how often it came to each of its steps.
+        # Of each operation and thread the latest frame, and how often it came to each of its steps.
         self._counts: dict[tuple[str, int], tuple[FrameType, dict[str, int]]] = {}
 
     def reached(self, what: str, name: str) -> None:
@@ -65,18 +65,18 @@ class Failpoints:
             self.end_at(step)
 
     def named(self, what: str, name: str) -> str | None:
-        """The step, where it belongs to an act. Counted: the second fsync of an act is another step than the first."""
-        acts, frame = _acts(sys._getframe(2))
+        """Return the name of the step, or None outside an operation. A second fsync is another step than the first."""
+        operations, frame = _operations(sys._getframe(2))
         if frame is None:
             return None
         if not self._is_thorough:
-            return f"{acts[-1]}: {what}"
-        act = " / ".join(acts)
-        key = act, threading.get_ident()
+            return f"{operations[-1]}: {what}"
+        operation = " / ".join(operations)
+        key = operation, threading.get_ident()
         if self._counts.get(key, (None,))[0] is not frame:
             self._counts[key] = (frame, {})
         counts = self._counts[key][1]
-        step = f"{act}: {what} {_DIFFERENCES.sub('*', name)}"
+        step = f"{operation}: {what} {_DIFFERENCES.sub('*', name)}"
         count = counts[step] = counts.get(step, 0) + 1
         return f"{step} ({count})"
 
@@ -91,16 +91,16 @@ class Failpoints:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _acts(frame: FrameType | None) -> tuple[list[str], FrameType | None]:
-    """The acts that are under way, the outermost first, and the frame of the innermost."""
+def _operations(frame: FrameType | None) -> tuple[list[str], FrameType | None]:
+    """The operations that are under way, the outermost first, and the frame of the innermost."""
     found: list[str] = []
     innermost = None
     while frame is not None:
-        act = ACTS.get(frame.f_code.co_qualname)
-        if act is not None:
+        operation = OPERATIONS.get(frame.f_code.co_qualname)
+        if operation is not None:
             innermost = innermost or frame
-            if act not in found:
-                found.insert(0, act)
+            if operation not in found:
+                found.insert(0, operation)
         frame = frame.f_back
     return found, innermost
 

@@ -6,7 +6,7 @@ import sys
 from tests.failpoints.cluster import ROOT
 
 
-def test_no_node_starts_with_part_of_the_books_wherever_a_recovery_is_killed(full_drill) -> None:
+def test_no_node_starts_with_part_of_the_ledger_wherever_a_recovery_is_killed(full_drill) -> None:
     command = [sys.executable, "-m", "tests.failpoints.recoveries", "--every", "50"]
 
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)

@@ -10,9 +10,9 @@ from types import ModuleType
 
 from tests.failpoints.cluster import FailpointCluster
 from tests.failpoints.rounds import check_at_the_end, rounds
-from tests.failpoints.steps import ACTS
+from tests.failpoints.steps import OPERATIONS
 
-# What each act is sure to do. The steps come from the disk itself; this only says that they came.
+# What each operation is sure to do. The steps come from the disk itself; this only says that they came.
 KNOWN = {
     "snapshot": "create write fsync rename remove",
     "compaction": "write fsync",
@@ -29,11 +29,11 @@ KNOWN = {
 STARTS_ENDED_MAX = 8
 
 
-def test_the_functions_that_stand_for_acts_are_there() -> None:
+def test_the_functions_that_stand_for_operations_are_there() -> None:
     importlib.import_module("raftpay.server.node")  # and with it all that touches a data directory or a backup
     modules = [module for name, module in sys.modules.items() if name.startswith("raftpay.")]
 
-    assert [name for name in ACTS if not any(is_in(module, name) for module in modules)] == []
+    assert [name for name in OPERATIONS if not any(is_in(module, name) for module in modules)] == []
 
 
 def is_in(module: ModuleType, name: str) -> bool:
@@ -45,14 +45,14 @@ def is_in(module: ModuleType, name: str) -> bool:
 
 
 def test_a_node_killed_at_each_step_loses_nothing_and_starts_clean(full_drill, tmp_path: Path) -> None:
-    expected = {(act, what) for act, known in KNOWN.items() for what in known.split()}
+    expected = {(operation, what) for operation, known in KNOWN.items() for what in known.split()}
     with FailpointCluster(tmp_path) as cluster:
         # Whether a step comes in one pass depends on timing.
         for _ in range(3):
             for _ in rounds(cluster, ends_max=STARTS_ENDED_MAX):
                 continue
             done = cluster.victim.steps_done()
-            came = {(act, change.split()[0]) for act, change in (step.split(": ") for step in done)}
+            came = {(operation, change.split()[0]) for operation, change in (step.split(": ") for step in done)}
             if expected <= came:
                 break
         check_at_the_end(cluster)
@@ -60,4 +60,4 @@ def test_a_node_killed_at_each_step_loses_nothing_and_starts_clean(full_drill, t
         done = cluster.victim.steps_done()
 
     assert len(done) == len(set(done)), "it does not know what it has ended at"
-    assert expected <= {(act, change.split()[0]) for act, change in (step.split(": ") for step in done)}
+    assert expected <= {(operation, change.split()[0]) for operation, change in (step.split(": ") for step in done)}

@@ -1,8 +1,8 @@
 """`python -m tests.faults.far [ROUND_TRIP_MS]`: three hosts far apart, with real processes, TCP and TLS.
 
 A payer on the leader's host pays one transfer at a time, then in bulk, then while packets get lost. Fails if a leader
-is deposed although none is lost, or the books do not have exactly what was acknowledged. Needs root, and what hosts.py
-names.
+is deposed although none is lost, or the ledger does not have exactly what was acknowledged. Needs root, and what
+hosts.py names.
 """
 
 import argparse

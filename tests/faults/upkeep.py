@@ -1,5 +1,5 @@
-"""`python -m tests.faults.upkeep`: the upgrade and the new machine of docs/guides/deploy.md, by the same commands,
-under load.
+"""`python -m tests.faults.upkeep`: upgrade a cluster and replace a machine under load, with the commands of
+docs/operate/upgrade.md and docs/operate/members.md.
 
 Prints the longest time without an acknowledgement during each. At the end every acknowledged transfer is on every node
 exactly once.

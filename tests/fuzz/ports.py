@@ -164,14 +164,14 @@ class Ports:
         schedule = self._simulation.schedule
         schedule.run_until(schedule.now_s + seconds, lambda: False)
 
-    def _timed(self, act: Callable[[], object]) -> None:
+    def _timed(self, action: Callable[[], object]) -> None:
         began_s = time.thread_time()
-        act()
+        action()
         self.busy_s = time.thread_time() - began_s
 
-    def _act(self, act: Callable[[], object], seconds: float) -> None:
+    def _perform(self, action: Callable[[], object], seconds: float) -> None:
         """Let the node handle something, and time pass."""
-        self._loop.deliver(self._timed, act)
+        self._loop.deliver(self._timed, action)
         self._run(seconds)
 
     def _let_handshakes_rest(self) -> None:
@@ -183,12 +183,12 @@ class Ports:
     ) -> Line:
         line = Line(self._loop, certificate)
 
-        def act() -> None:
+        def action() -> None:
             line.connect(accept())
             for piece in said:
                 line.receive(piece)
 
-        self._act(act, seconds)
+        self._perform(action, seconds)
         return line
 
     # ---- strangers
@@ -224,7 +224,7 @@ class Ports:
         for _ in range(2):
             with contextlib.suppress(ssl.SSLWantReadError):
                 tls.do_handshake()
-            self._act(partial(line.receive, said.read()), FLOOD_S)
+            self._perform(partial(line.receive, said.read()), FLOOD_S)
             self._let_handshakes_rest()
             received.write(line.sent)
         assert is_met(line) == (shown == self._der), "a damaged certificate is accepted, or a whole one refused"

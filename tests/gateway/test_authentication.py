@@ -126,14 +126,14 @@ def test_the_nodes_judge_each_token(secure, admin):
     assert reader.get("/v1/accounts/shop:a") == shop.get("/v1/accounts/shop:a")
 
 
-def test_the_record_of_acts_can_be_read_by_the_ids_that_a_list_gives_and_not_changed(secure, admin):
+def test_the_record_of_audit_events_can_be_read_by_the_ids_that_a_list_gives_and_not_changed(secure, admin):
     web = replace(secure, token=admin.add_access("curious", Role.PAYER))
-    act = web.get("/v1/transfers?currency=XXX")["items"][0]
-    path = f"/v1/transfers/{quote(act['id'])}"
+    event = web.get("/v1/transfers?currency=XXX")["items"][0]
+    path = f"/v1/transfers/{quote(event['id'])}"
 
-    assert web.get(path) == act | {"refunded": "0"}
+    assert web.get(path) == event | {"refunded": "0"}
     for side in ("debit_account", "credit_account"):
-        assert web.get(f"/v1/accounts/{quote(act[side])}")["id"] == act[side]
+        assert web.get(f"/v1/accounts/{quote(event[side])}")["id"] == event[side]
     assert web("POST", f"{path}/reverse", {}, Idempotency_Key="undo").verdict == (
         422,
         "field",

@@ -72,7 +72,7 @@ def admitting(web, addresses):
     assert web("PUT", "/v1/transfers/t3", body, Raftpay_Lineage="0").verdict == REFUSED
 
 
-def test_one_act_admits_writes_at_gateways_that_keep_running(run_cluster, tmp_path):
+def test_one_action_admits_writes_at_gateways_that_keep_running(run_cluster, tmp_path):
     (target := tmp_path / "target").mkdir()
 
     async def scenario():

@@ -81,7 +81,7 @@ class Callers:
                 self.failures[reply.status, reply["retry"]] += 1
 
     def stream(self):
-        """Like an EventSource, it fails for good at any status but 200."""
+        """Like an EventSource, it fails permanently at any status but 200."""
         last = self.start
         while not self.stop.wait(0.1):
             with (

@@ -332,8 +332,8 @@ def test_a_state_names_lists_of_its_older_files(monkeypatch: pytest.MonkeyPatch)
     assert opened(disk).state_files == named
 
 
-@pytest.mark.parametrize("mend", ["start", "scrub"])
-def test_a_corrupt_list_is_made_again(monkeypatch: pytest.MonkeyPatch, mend: str) -> None:
+@pytest.mark.parametrize("repair", ["start", "scrub"])
+def test_a_corrupt_list_is_made_again(monkeypatch: pytest.MonkeyPatch, repair: str) -> None:
     monkeypatch.setattr(Archive, "list_segments", 3)
     disk = SimDisk()
     archive = sealed(disk, segments(11, *[20] * 8))
@@ -342,7 +342,7 @@ def test_a_corrupt_list_is_made_again(monkeypatch: pytest.MonkeyPatch, mend: str
     with pytest.raises(CorruptionError, match="the crc is wrong"):
         run(check_derived(named[0].name, disk.open))
 
-    if mend == "start":
+    if repair == "start":
         archive = opened(disk)
     else:
         run(archive.rebuild_derived(named[0].name))

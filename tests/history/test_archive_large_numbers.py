@@ -45,8 +45,8 @@ def ledger_across(limit: int, archive: Archive) -> Ledger:
 
 def targets_in_sql(path: Path) -> list[tuple[int, str]]:
     """Of each post its row, and the id of the hold."""
-    question = "SELECT t.row, s.id FROM transfers t JOIN transfers s ON t.target_row = s.row ORDER BY t.row"
-    return list(run_sql(path, ChainReader(RealDisk(path), STORE).manifests(CLUSTER), question).rows)
+    query = "SELECT t.row, s.id FROM transfers t JOIN transfers s ON t.target_row = s.row ORDER BY t.row"
+    return list(run_sql(path, ChainReader(RealDisk(path), STORE).manifests(CLUSTER), query).rows)
 
 
 @pytest.mark.parametrize("limit", [2**31, 2**32])

@@ -1,4 +1,4 @@
-"""Sealed rows are answered for from files as they are from a list: every question, against the plainest version."""
+"""Sealed rows are answered for from files as they are from a list: every query, against the plainest version."""
 
 import itertools
 from array import array
@@ -132,7 +132,7 @@ def check_accounts(pair: SideBySide) -> None:
 
 @settings(STEADY, max_examples=40)
 @given(seed=st.integers(0, 2**32), segments=st.integers(1, 4), rows_max=st.sampled_from((0, 3, 40, 400)))
-def test_every_question_is_answered_as_from_a_list(seed: int, segments: int, rows_max: int) -> None:
+def test_every_query_is_answered_as_from_a_list(seed: int, segments: int, rows_max: int) -> None:
     pair = SideBySide(Random(seed))
     pair.seal(segments, rows_max)
 

@@ -1,4 +1,4 @@
-"""The books with their past in sealed files, against the naive twin: random commands, accounts, times and pages."""
+"""The ledger with its past in sealed files, against the naive model: random commands, accounts, times and pages."""
 
 from collections.abc import Callable
 from random import Random
@@ -33,7 +33,7 @@ class OnDisk(SealedFiles):
 
 
 def check_statements(pair: SideBySide, dice: Random) -> None:
-    """For each account a period between any two instants: the twin's posted transfers, and its balances at the ends."""
+    """For each account and a random period, compare with the model's posted transfers and its balances at the ends."""
     model: ModelState = pair.model.state
     times = [0, TIME_MAX, *(record.timestamp + i for _, record in model.history for i in (0, 1))]
     for name, account in model.accounts.items():
@@ -58,7 +58,7 @@ def check_statements(pair: SideBySide, dice: Random) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
-def test_books_whose_past_is_in_files_answer_as_the_twin_does(seed: int) -> None:
+def test_a_ledger_whose_past_is_in_files_answers_as_the_model_does(seed: int) -> None:
     dice, maker = Random(seed), (CommandMaker if seed % 3 else CardMaker)(has_long_batches=True)
     pair = SideBySide(WindowSizes(*dice.choice(((3, 7), (8, 30))), dice.choice(FIRST_NUMBERS)))
     pair.real = Real(pair.sizes, page_limit=3, sealed=OnDisk())  # type: ignore[arg-type]  # stands in for the list

@@ -1,6 +1,6 @@
-"""The naive twin: the rules of the ledger written a second time, as plainly as they can be, for tests to compare with.
+"""The naive model: the rules of the ledger written a second time, as plainly as they can be, for tests to compare with.
 
-A chain works on books that are put back when it breaks; what is due is found by looking at every pending transfer.
+A chain works on a ledger that is rolled back when it breaks; what is due is found by looking at every pending transfer.
 Results are the wire names. Written from the contract alone: it imports no rule of raftpay, only types and limits.
 """
 
@@ -71,7 +71,7 @@ OVERFLOWS = (
     "overflows_credits",
 )
 
-# Plain integers: an IntFlag costs a microsecond at each test of a bit, and the twin tests many.
+# Plain integers: an IntFlag costs a microsecond at each test of a bit, and the model tests many.
 LINKED = int(TransferFlag.LINKED)
 PENDING = int(TransferFlag.PENDING)
 POST = int(TransferFlag.POST_PENDING)
@@ -206,9 +206,9 @@ class LedgerModel:
         self.state.metadata[update.account_id] = pairs
         return "done"
 
-    def _grant(self, act: AuditEvent, now: int) -> str:
+    def _grant(self, request: AuditEvent, now: int) -> str:
         """Gives or revokes access, which is recorded as a transfer between two accounts of the ledger's own."""
-        state, entry = self.state, act.change
+        state, entry = self.state, request.change
         assert isinstance(entry, Access)
         known = state.access.get(entry.name)
         if known is not None and (known == entry or known.role == entry.role == ""):
@@ -216,25 +216,25 @@ class LedgerModel:
         if known is not None and entry.role:
             return "name_taken"
         state.access[entry.name] = structs.replace(entry, accounts=(known or entry).accounts)
-        return self._record(act, now)
+        return self._record(request, now)
 
-    def _set_period(self, act: AuditEvent, now: int) -> str:
-        name, number = act.change.key.removeprefix("period/"), int(act.change.value)
+    def _set_period(self, request: AuditEvent, now: int) -> str:
+        name, number = request.change.key.removeprefix("period/"), int(request.change.value)
         if self.state.period.get(name) == number:
             return "done"
-        if fault := cards.period_fault(self.state, act.change, now):
+        if fault := cards.period_fault(self.state, request.change, now):
             return fault
         self.state.period[name] = number
-        return self._record(act, now)
+        return self._record(request, now)
 
-    def _record(self, act: AuditEvent, now: int) -> str:
+    def _record(self, request: AuditEvent, now: int) -> str:
         state = self.state
         opened_at = max(account.timestamp for account in state.accounts.values())
         for id_ in (AUDIT_ACCOUNT, "raftpay people"):
             if id_ not in state.accounts:
                 self.keep(Account(id_, "XXX", flags=int(AccountFlag.CLOSED), timestamp=opened_at))
         at = max([state.last_expiry_at, *(known.timestamp for known in state.transfers.values())])
-        said = f"{act.by} {act.what}"
+        said = f"{request.by} {request.what}"
         self.keep(
             Transfer(f"act {now}", AUDIT_ACCOUNT, "raftpay people", 0, reference=said, currency="XXX", timestamp=at)
         )
@@ -287,21 +287,21 @@ class LedgerModel:
             self.state.remember((pending.debit_account, pending.credit_account), now, "")
             self.state.last_expiry_at = now
 
-    def _operate(self, act: Operate) -> str:
-        state, account = self.state, self.state.accounts.get(act.account_id)
+    def _operate(self, request: Operate) -> str:
+        state, account = self.state, self.state.accounts.get(request.account_id)
         if account is None:
             return "account_not_found"
-        if act.action in (OperatorAction.SET_OVERDRAFT_LIMIT, OperatorAction.FORCE_OVERDRAFT_LIMIT):
+        if request.action in (OperatorAction.SET_OVERDRAFT_LIMIT, OperatorAction.FORCE_OVERDRAFT_LIMIT):
             limited = account.flags & DEBITS_LIMITED
-            if not limited or not 0 <= act.overdraft_limit <= AMOUNT_MAX:
+            if not limited or not 0 <= request.overdraft_limit <= AMOUNT_MAX:
                 return "overdraft_limit_invalid"
             now = state.balances(account.id)
-            is_below = now["debits_pending"] + now["debits_posted"] > now["credits_posted"] + act.overdraft_limit
-            if is_below and act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
+            is_below = now["debits_pending"] + now["debits_posted"] > now["credits_posted"] + request.overdraft_limit
+            if is_below and request.action == OperatorAction.SET_OVERDRAFT_LIMIT:
                 return "overdraft_limit_below_use"
-            state.limits[account.id] = act.overdraft_limit
+            state.limits[account.id] = request.overdraft_limit
         else:
-            state.frozen[account.id] = act.action == OperatorAction.FREEZE
+            state.frozen[account.id] = request.action == OperatorAction.FREEZE
         return "done"
 
     def _batch(self, request: CreateAccounts | CreateTransfers, time: int) -> list[str]:
@@ -468,7 +468,7 @@ class LedgerModel:
         return next((f"exists_with_different_{name}" for name, is_same in comparisons.items() if not is_same), "exists")
 
     def _own_or_targets(self, t: Transfer, name: str) -> Any:
-        """What stands in the books as reference or code of the transfer."""
+        """What stands in the ledger as reference or code of the transfer."""
         target = self.state.transfers.get(t.target_id)
         is_taken_over = self.version > 1 or (name == "code" and t.flags & (POST | VOID))
         return getattr(t, name) or (getattr(target, name) if target and is_taken_over else getattr(t, name))

@@ -1,4 +1,4 @@
-"""The twin's rules for what docs/guides/cards.md adds: adjusted holds, closing for good, value dates and periods."""
+"""The model's rules for adjusted holds, permanent closing, value dates and periods (docs/develop/cards.md)."""
 
 from datetime import UTC, date, datetime, timedelta
 

@@ -1,4 +1,4 @@
-"""What the naive twin remembers, and what can be asked of it. No rule of the ledger is here: those are in model.py.
+"""What the naive model remembers, and what can be asked of it. No rule of the ledger is here: those are in model.py.
 
 Nothing is kept that can be found out: balances, what is reversed and what is closed are summed or searched over all
 transfers each time they are asked for. Written from the contract alone, without a look at raftpay's own code.
@@ -61,7 +61,7 @@ class ModelState:
     transfers: dict[str, Transfer] = field(default_factory=dict)
     ended: dict[str, str] = field(default_factory=dict)  # pending transfer → posted, voided, expired
     failed: dict[str, Receipt] = field(default_factory=dict)  # spent id → why
-    transactions: dict[str, Any] = field(default_factory=dict)  # id → twin_transactions.Made
+    transactions: dict[str, Any] = field(default_factory=dict)  # id → model_transactions.Made
     transaction_of: dict[str, str] = field(default_factory=dict)  # leg → its transaction
     makers: dict[str, str] = field(default_factory=dict)  # transfer → caller
     openers: dict[str, str] = field(default_factory=dict)  # account → caller
@@ -153,7 +153,7 @@ class ModelState:
             record = BalanceRecord(timestamp, **self.balances(account_id), transfer_id=transfer_id)
             self.history.append((account_id, record))
 
-    # What can be asked. Lists are whole: the twin knows no pages.
+    # What can be asked. Lists are whole: the model knows no pages.
 
     def lookup_account(self, account_id: str) -> AccountRecord | None:
         account = self.accounts.get(account_id)

@@ -1,4 +1,4 @@
-"""The twin's rules for transactions, written from docs/guides/transactions.md. model.py has those for a single leg."""
+"""The model's rules for transactions, written from docs/develop/ledger.md. model.py has those for a single leg."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

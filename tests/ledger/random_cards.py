@@ -45,10 +45,10 @@ class CardMaker(CommandMaker):
             )
         return super().request(dice)
 
-    def act(self, dice: Random) -> Operate:
-        act = super().act(dice)
-        is_forced = act.action is OperatorAction.SET_OVERDRAFT_LIMIT and is_lucky(dice, 50)
-        return replace(act, action=OperatorAction.FORCE_OVERDRAFT_LIMIT) if is_forced else act
+    def operator_action(self, dice: Random) -> Operate:
+        operator_action = super().operator_action(dice)
+        is_forced = operator_action.action is OperatorAction.SET_OVERDRAFT_LIMIT and is_lucky(dice, 50)
+        return replace(operator_action, action=OperatorAction.FORCE_OVERDRAFT_LIMIT) if is_forced else operator_action
 
     def transaction(self, dice: Random) -> Transaction:
         if is_lucky(dice, 75):

@@ -128,7 +128,7 @@ class CommandMaker:
         self.requests: list[Request] = []
         self.sent: dict[str, Transfer] = {}
         self.ids_made = 0
-        # Told before each command: the ledger's time, its next expiry, what is in its books.
+        # Told before each command: the ledger's time, its next expiry, and its contents.
         self.time = 0
         self.next_expiry: int | None = None
         self.created: list[Transfer] = []
@@ -152,7 +152,7 @@ class CommandMaker:
         if kind < 8:
             return self.accounts(dice)
         if kind < 18:
-            return self.act(dice)
+            return self.operator_action(dice)
         if kind < 28 and self.requests:
             return dice.choice(self.requests[-12:])
         return self.imports(dice) if kind < 36 else self.transfers(dice)
@@ -216,7 +216,7 @@ class CommandMaker:
         side = dice.choice(("debit_account", "credit_account", "credit_account"))
         return structs.replace(event, **{side: self.last_account.id})
 
-    def act(self, dice: Random) -> Operate:
+    def operator_action(self, dice: Random) -> Operate:
         action = dice.choice((OperatorAction.FREEZE, OperatorAction.UNFREEZE, OperatorAction.SET_OVERDRAFT_LIMIT))
         if action == OperatorAction.SET_OVERDRAFT_LIMIT:
             limit = dice.choice((0, 0, 1, 50, 100, 200, AMOUNT_MAX, AMOUNT_MAX + 1, -1))

@@ -1,4 +1,4 @@
-"""The real ledger in the shape of the twin: names for numbers, pages joined into lists. No expectation is here."""
+"""The real ledger in the shape of the model: names for numbers, pages joined into lists. No expectation is here."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -48,7 +48,7 @@ def results_of(request: Any) -> Any:
 
 
 class Real:
-    """A Ledger that answers as Twin does. page_limit: items of a page, so that small ones can be tried.
+    """A Ledger that answers as LedgerModel does. page_limit: items of a page, so that small ones can be tried.
 
     sealed: what may be dropped, if anything. version: of the commands.
     """
@@ -108,7 +108,7 @@ class Real:
 
 
 class RealState:
-    """The questions of a Ledger in the shape of the twin's Books."""
+    """The queries of a Ledger in the shape of the model's state."""
 
     def __init__(self, ledger: Ledger, page_limit: int) -> None:
         self.ledger = ledger

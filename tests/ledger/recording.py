@@ -1,6 +1,6 @@
-"""What commands of each version have been answered, and what the books were behind them: recorded once, true for ever.
+"""What commands of each version have been answered, and what the ledger was behind them: recorded once, true for ever.
 
-Logs hold commands of every version there was, and each node that replays them has to come to the same books. So a rule
+Logs hold commands of every version there was, and each node that replays them has to come to the same ledger. So a rule
 may change only with a new version of commands, for commands of that version. To record it, once its rules are done:
 `python -m tests.ledger.recording`. A record that is there is never made anew.
 """
@@ -37,7 +37,7 @@ SEEDS_WITH_CARDS = range(45, 58)
 SEEDS_WITH_DISPUTES = range(200, 206)
 # The last ones have results that are rare.
 SEEDS = (*range(58), *SEEDS_WITH_DISPUTES, 61, 152)
-SEEDS_WITH_ACTS = 10
+SEEDS_WITH_ACTIONS = 10
 COMMANDS = 50
 SIZES = (3, 7)
 
@@ -55,7 +55,7 @@ def path_of(version: int) -> Path:
 
 
 def read(version: int) -> list[list[Step]]:
-    """The runs, each on books of its own."""
+    """The runs, each on a ledger of its own."""
     return msgspec.msgpack.decode(zlib.decompress(path_of(version).read_bytes()), type=list[list[Step]])
 
 
@@ -77,7 +77,7 @@ def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     dice, maker, state = Random(seed), kind(has_long_batches=True), RealState(ledger, page_limit=100)
     command = maker.first_command()
     for _ in range(COMMANDS):
-        if seed < SEEDS_WITH_ACTS or seed in SEEDS_WITH_SETTINGS:
+        if seed < SEEDS_WITH_ACTIONS or seed in SEEDS_WITH_SETTINGS:
             command = _by_people(command, Random(command.time), has_settings=seed in SEEDS_WITH_SETTINGS)
         if seed in SEEDS_WITH_REPLAYS and ledger.time:
             command = _replayed(command, Random(command.time))

@@ -1,4 +1,4 @@
-"""A SealedHistory in the plainest way: a list of rows, walked from end to end for each question. It is the measure for
+"""A SealedHistory in the plainest way: a list of rows, walked from end to end for each query. It is the measure for
 the one that reads files."""
 
 import json

@@ -1,4 +1,4 @@
-"""Two real ledgers and the twin, fed the same commands and asked the same questions: what differs fails at once.
+"""Two real ledgers and the model, fed the same commands and asked the same queries: what differs fails at once.
 
 The first ledger has its old rows sealed and dropped, whenever the dice say so, and is restored from images of itself;
 the second keeps all its life in memory. Everything that they answer must be the same, down to the cursors.
@@ -143,9 +143,9 @@ class SideBySide:
         assert run_slices(find_receipts(self.real.ledger, list(made), "")) == list(made.values())
         assert real.trial_balance() == model.trial_balance()
         assert self.real.ledger.state_digest() == self.second.ledger.state_digest()
-        self.check_books_balance()
+        self.check_ledger_balances()
 
-    def check_books_balance(self) -> None:
+    def check_ledger_balances(self) -> None:
         for line in self.real.state.trial_balance():
             assert line.debits_posted == line.credits_posted
             assert line.debits_pending == line.credits_pending
@@ -163,10 +163,10 @@ class SideBySide:
             if record.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
                 assert credits_ <= record.debits_posted
 
-    # Questions.
+    # Queries.
 
     def ask(self, dice: Random) -> None:
-        """One question of each kind, with filters by chance."""
+        """One query of each kind, with filters by chance."""
         model, real = self.model.state, self.real.state
         times = [0, self.model.time, *(t.timestamp + dice.choice((-1, 0, 1)) for t in model.transfers.values())]
         account = dice.choice([*model.accounts, "nobody"])
@@ -202,11 +202,11 @@ class SideBySide:
         time = dice.choice([*times, 1, *(a.timestamp + dice.choice((-1, 0)) for a in model.accounts.values())])
         assert real.balance_at(account, time) == model.balance_at(account, time), (account, time)
 
-    def check_pages(self, dice: Random, question: str, query: Any) -> None:
+    def check_pages(self, dice: Random, method: str, query: Any) -> None:
         """Page by page the same from both ledgers, while the first drops rows between two pages."""
         limit = dice.choice((1, 2, 3, 5))
-        of_second = pages(getattr(self.second.ledger, question), query, limit)
-        for page in pages(getattr(self.real.ledger, question), query, limit):
+        of_second = pages(getattr(self.second.ledger, method), query, limit)
+        for page in pages(getattr(self.real.ledger, method), query, limit):
             assert page == next(of_second), query
             if not dice.randrange(4):
                 self.drop(dice)
@@ -229,12 +229,12 @@ class SideBySide:
                 assert real.query_transfers(search) == model.query_transfers(search)
         for account in model.accounts:
             assert [real.balance_at(account, t) for t in times] == [model.balance_at(account, t) for t in times]
-        assert self.real.ledger.state_digest() == digest, "a question changed the state"
+        assert self.real.ledger.state_digest() == digest, "a query changed the state"
 
     # Digests.
 
     def check_replay(self, dice: Random) -> None:
-        """The same log again gives the same digest, and questions on the way are answered alike."""
+        """The same log again gives the same digest, and queries on the way are answered alike."""
         again = Real(self.sizes, version=self.version)
         restarted = Real(self.sizes, sealed=self.real.sealed, version=self.version)
         for command in self.commands:
@@ -250,7 +250,7 @@ class SideBySide:
         assert again.ledger.state_digest() == restarted.ledger.state_digest() == self.real.ledger.state_digest()
 
     def check_fork(self, dice: Random) -> None:
-        """A log that differs in one event gives another digest wherever the twin says that the books differ."""
+        """A log that differs in one event gives another digest wherever the model says that the ledgers differ."""
         changed = dice.randrange(len(self.commands))
         fork, model = Real(self.sizes, version=self.version), LedgerModel(self.version)
         for i, command in enumerate(self.commands):
@@ -262,7 +262,7 @@ class SideBySide:
 
 
 def in_full(records: Any) -> list[Any]:
-    """With the figures that `==` ignores. The twin has none for successors."""
+    """With the figures that `==` ignores. The model has none for successors."""
     return [one if one is None or one.is_successor else msgspec.structs.astuple(one) for one in records]
 
 
@@ -273,7 +273,7 @@ def contents(model: LedgerModel) -> tuple[object, ...]:
 
 
 def with_one_event_changed(command: Command, dice: Random) -> Command:
-    """Another code, reference, limit or act; a sweep becomes a freeze."""
+    """Another code, reference, limit or action; a sweep becomes a freeze."""
     requests = list(command.requests)
     places = [
         i

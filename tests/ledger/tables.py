@@ -11,9 +11,9 @@ step    `account ID [CURRENCY] [FLAG…] [code= ref= limit= at= flags=]`; the cu
         `meta=KEY:VALUE,…` is metadata; `update ID meta=…` removes a key that has no colon.
         `freeze ID`, `unfreeze ID`, `limit ID AMOUNT [FORCED]`; `sweep`: a command without requests.
         `{1..9}` repeats a step in one batch; `x*64` is a character so many times, `<7f>` one by number, MAX 2^63-1.
-        Questions: `balances of ID [at TIME]`, `see account ID`, `see transfer ID`, `transfers of ID [query]`,
+        Queries: `balances of ID [at TIME]`, `see account ID`, `see transfer ID`, `transfers of ID [query]`,
         `history of ID [query]`, `transfers [query]`, `accounts [query]`, `trial CURRENCY`, `next expiry`, `counts`.
-result  an event: the name of its result. A question: fields and values (balances not named are zero), or ids.
+result  an event: the name of its result. A query: fields and values (balances not named are zero), or ids.
 """
 
 import re
@@ -52,12 +52,12 @@ TEXTS = ("id", "reference", "currency", "debit_account", "credit_account", "targ
 TEXTS += ("direction", "prefix", "transfer_id")
 FROM_TARGET = {"post": TransferFlag.POST_PENDING, "void": TransferFlag.VOID_PENDING, "reverse": TransferFlag.REVERSAL}
 FROM_TARGET |= {"adjust": TransferFlag.ADJUST}
-ACTS = {"freeze": OperatorAction.FREEZE, "unfreeze": OperatorAction.UNFREEZE}
+ACTIONS = {"freeze": OperatorAction.FREEZE, "unfreeze": OperatorAction.UNFREEZE}
 KINDS = {"account": "account", "transfer": "transfer", **dict.fromkeys(FROM_TARGET, "transfer")}
 KINDS |= {"freeze": "operator", "unfreeze": "operator", "limit": "operator", "update": "operator"}
 
 
-class Questions(Protocol):
+class Queries(Protocol):
     """What a row can ask of either ledger."""
 
     def lookup_account(self, account_id: str) -> Any: ...
@@ -73,14 +73,14 @@ class Questions(Protocol):
 
 
 class Side(Protocol):
-    """A ledger that answers with names: the real one or the twin."""
+    """A ledger that answers with names: the real one or the model."""
 
     time: int
 
     def apply(self, command: Command) -> list[tuple[int, list[str]]]: ...
 
     @property
-    def state(self) -> Questions: ...
+    def state(self) -> Queries: ...
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class Row:
 
     @property
     def kind(self) -> str:
-        """account, transfer or operator for an event; sweep; empty for a question."""
+        """account, transfer or operator for an event; sweep; empty for a query."""
         if self.words[0] in ("transfer", "account") and len(self.words) < 2:
             raise ValueError(f"{self.place}: a step without an id")
         return "sweep" if self.words == ("sweep",) else KINDS.get(self.words[0], "")
@@ -193,8 +193,8 @@ def read_options(words: tuple[str, ...]) -> dict[str, Any]:
 def read_event(row: Row) -> Account | Transfer | Operate | UpdateAccount:
     verb, event_id, *rest = row.words
     event_id = read_text(event_id)
-    if verb in ACTS:
-        return Operate(ACTS[verb], event_id)
+    if verb in ACTIONS:
+        return Operate(ACTIONS[verb], event_id)
     if verb == "update":
         return UpdateAccount(event_id, **read_options(tuple(rest)))
     if verb == "limit":
@@ -220,7 +220,7 @@ def read_event(row: Row) -> Account | Transfer | Operate | UpdateAccount:
 
 
 def commands(rows: tuple[Row, ...]) -> Iterator[list[list[Row]]]:
-    """The rows as commands of requests of events; a question stands alone."""
+    """The rows as commands of requests of events; a query stands alone."""
     current: list[list[Row]] = []
     for row in rows:
         if row.when == "+":
@@ -249,7 +249,7 @@ def play(scenario: Scenario, side: Side) -> None:
             raise ScenarioFailure(f"{first.place}: {' '.join(first.words)}: {error!r}") from error
     for line in side.state.trial_balance():
         if line.debits_posted != line.credits_posted or line.debits_pending != line.credits_pending:
-            raise ScenarioFailure(f"{scenario.place}: the books do not balance at the end: {line}")
+            raise ScenarioFailure(f"{scenario.place}: the ledger does not balance at the end: {line}")
 
 
 def play_command(command: list[list[Row]], side: Side) -> None:
@@ -279,8 +279,8 @@ def expect(row: Row, got: str) -> None:
         raise ScenarioFailure(f"{row.place}: {' '.join(row.words)}\n  expected {wanted!r}\n  got      {got!r}")
 
 
-def answer(row: Row, state: Questions) -> str:
-    """The answer to a question, written as the table would write it."""
+def answer(row: Row, state: Queries) -> str:
+    """The answer to a query, written as the table would write it."""
     match row.words:
         case ("balances", "of", account_id):
             return show_balances(state.lookup_account(read_text(account_id)))

@@ -1,4 +1,4 @@
-"""Acts of people known by name: who may do what is part of the state, and who did what stands in the ledger."""
+"""Actions of people known by name: who may do what is part of the state, and who did what stands in the ledger."""
 
 import pytest
 
@@ -44,7 +44,7 @@ def new_ledger() -> Ledger:
     return ledger
 
 
-def test_an_act_is_recorded_with_who_did_it_if_it_succeeds() -> None:
+def test_an_action_is_recorded_with_who_did_it_if_it_succeeds() -> None:
     ledger = new_ledger()
     missing = Operate(OperatorAction.FREEZE, "c")
 
@@ -68,7 +68,7 @@ def test_a_name_is_given_once() -> None:
     give, take = AuditEvent("ann", "add shop", SHOP), AuditEvent("ann", "remove shop", Access("shop", ""))
     other = AuditEvent("ann", "add shop", Access("shop", "admin", b"other"))
 
-    results = [applied(ledger, act)[0] for act in (give, give, other, take, take, give)]
+    results = [applied(ledger, event)[0] for event in (give, give, other, take, take, give)]
 
     done, taken = AccessResult.DONE, AccessResult.NAME_TAKEN
     assert results == [done, done, taken, done, done, taken]
@@ -119,8 +119,8 @@ def test_the_digest_tells_lists_apart() -> None:
     assert one.sample() != other.sample()
 
 
-def test_another_ledger_can_be_imported_after_an_act() -> None:
-    """What is imported is older than the act, and setting limits is part of moving a ledger."""
+def test_another_ledger_can_be_imported_after_an_audit_event() -> None:
+    """What is imported is older than the audit event, and setting limits is part of moving a ledger."""
     imported = AccountFlag.IMPORTED
     ledger = Ledger()
     now, past = 10**18, [Account(name, "EUR", flags=imported, timestamp=at) for at, name in enumerate("abc", start=10)]
@@ -141,7 +141,7 @@ def test_another_ledger_can_be_imported_after_an_act() -> None:
         (answer,) = ledger.apply(Command(now + 10 * step, [request]))
         assert not any(answer.results), request
 
-    acts = ledger.account_transfers(AccountQuery(AUDIT_ACCOUNT)).items
-    assert [act.id for act in acts] == [f"act {now + 10 * step}" for step in (0, 2, 3, 5)]
+    events = ledger.account_transfers(AccountQuery(AUDIT_ACCOUNT)).items
+    assert [event.id for event in events] == [f"act {now + 10 * step}" for step in (0, 2, 3, 5)]
     found = ledger.query_transfers(TransferQuery(time_from=20, time_to=21)).items
     assert [one.id for one in found if one.currency == "EUR"] == ["t1", "t2"]

@@ -55,7 +55,7 @@ def at_midnight():
     return bank
 
 
-def acts(bank, *changes):
+def apply_settings(bank, *changes):
     return bank.send(*(AuditEvent("eve", "period change", change) for change in changes))
 
 
@@ -74,7 +74,7 @@ def test_a_closed_period_takes_nothing_but_retries():
     assert bank.pay(early) == ["created"]
 
     closings = map(days.close_period_setting, (DEC_1, NOV_30, NOV_30, date(2026, 11, 29)))
-    assert acts(bank, *closings) == ["day_not_over", "done", "done", "period_closed"]
+    assert apply_settings(bank, *closings) == ["day_not_over", "done", "done", "period_closed"]
     bank.restore(bank.snapshot())
 
     regress = "imported_event_timestamp_must_not_regress"
@@ -88,7 +88,7 @@ def test_a_closed_period_takes_nothing_but_retries():
 
 def test_the_value_date_is_checked_after_the_form_and_before_the_funds():
     bank, late = at_midnight(), Transfer("late", "ann", "shop", 500, value_date=NOV_30)
-    acts(bank, days.close_period_setting(NOV_30))
+    apply_settings(bank, days.close_period_setting(NOV_30))
 
     results = bank.pay(replace(late, code=-1), late, replace(late, value_date=None), late)
 
@@ -98,9 +98,12 @@ def test_the_value_date_is_checked_after_the_form_and_before_the_funds():
 def test_days_begin_at_the_offset_which_the_first_close_fixes():
     bank = at_midnight()
 
-    assert acts(bank, days.day_offset_setting(-300), days.close_period_setting(NOV_30)) == ["done", "day_not_over"]
+    assert apply_settings(bank, days.day_offset_setting(-300), days.close_period_setting(NOV_30)) == [
+        "done",
+        "day_not_over",
+    ]
     assert bank.pay(dated("t", DEC_1)) == ["value_date_out_of_range"]
-    assert acts(bank, days.close_period_setting(date(2026, 11, 29)), days.day_offset_setting(0)) == [
+    assert apply_settings(bank, days.close_period_setting(date(2026, 11, 29)), days.day_offset_setting(0)) == [
         "done",
         "period_closed",
     ]

@@ -93,7 +93,7 @@ def test_every_kind_of_difference_gives_another_digest() -> None:
         CreateTransfers([Transfer("t", "a", "b", 1, flags=TransferFlag.LINKED), Transfer("u", "a", "b", -1)]),
         Operate(OperatorAction.UNFREEZE, "nobody"),
     ],
-    ids=["a retried transfer", "a retried account", "a malformed transfer", "a broken chain", "a refused act"],
+    ids=["a retried transfer", "a retried account", "a malformed transfer", "a broken chain", "a refused action"],
 )
 def test_what_has_no_effect_does_not_change_the_digest(request_without_effect: Request) -> None:
     ledger = after(request_without_effect)

@@ -16,7 +16,7 @@ from tests.history.test_queries_against_model import OnDisk
 from tests.ledger.model import LedgerModel
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.ledger.test_cards import DEC_1, HOLD, NOV_30, PART, R, acts, at_midnight, dated, on, replayed
+from tests.ledger.test_cards import DEC_1, HOLD, NOV_30, PART, R, apply_settings, at_midnight, dated, on, replayed
 from tests.ledger.test_transactions import ACCOUNTS, F, SealingLedger
 
 ORDER = Transfer("order", "bank", "shop", 100)
@@ -156,7 +156,7 @@ def test_a_reversal_does_not_count_before_its_target(version, early):
     assert [refund("today", DEC_1), refund("earlier", NOV_30)] == ["created"] * 2
     assert replayed(bank, on("today", "lost", F.REVERSAL, 1, value_date=NOV_30)) == [0]
     assert bank.state.lookup_transfer("lost").value_date == (NOV_30 if version == 5 else None)
-    assert acts(bank, days.day_offset_setting(-60)) == ["done"]
+    assert apply_settings(bank, days.day_offset_setting(-60)) == ["done"]
     assert bank.pay(on("today", "west", F.REVERSAL, 1, value_date=NOV_30)) == ["created"]
 
 

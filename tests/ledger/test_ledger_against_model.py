@@ -1,4 +1,4 @@
-"""The real ledger against the naive twin: the same random commands, the same questions, the same answers.
+"""The real ledger against the naive model: the same random commands, the same queries, the same answers.
 
 Both kinds of run are the same each time, so that a failure is never a matter of luck. To look further with fresh
 seeds, for as long as there is patience: RAFTPAY_LEDGER_EXAMPLES=20000 pytest tests/ledger/test_ledger_against_model.py
@@ -78,7 +78,7 @@ class LedgerAgainstModel(RuleBasedStateMachine):
 
     @rule(dice=dice)
     def operate(self, dice: Random) -> None:
-        self.apply(dice, [self.maker.act(dice)])
+        self.apply(dice, [self.maker.operator_action(dice)])
 
     @rule(dice=dice)
     def send_anything(self, dice: Random) -> None:
@@ -154,7 +154,7 @@ def counts_of_run(seed: int) -> Counter[str]:
 
 @pytest.mark.fast
 @pytest.mark.parametrize("seed", FRESH_SEEDS or SEEDS[-1:])
-def test_a_run_of_commands_is_answered_as_the_twin_answers_it(seed: int) -> None:
+def test_a_run_of_commands_is_answered_as_the_model_answers_it(seed: int) -> None:
     assert counts_of_run(seed)["transfer created"] > 0
 
 

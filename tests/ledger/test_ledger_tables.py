@@ -1,4 +1,4 @@
-"""The undo of a chain: whatever its events did is taken back to the last cell."""
+"""The undo of a chain: whatever its events did is rolled back to the last cell."""
 
 import pytest
 
@@ -58,7 +58,7 @@ def chained(event: Transfer) -> Transfer:
     ],
     ids=lambda event: f"flags {event.flags} of {event.target_id or event.credit_account} amount {event.amount}",
 )
-def test_each_kind_of_event_is_taken_back_whole(event: Transfer) -> None:
+def test_each_kind_of_event_is_rolled_back_whole(event: Transfer) -> None:
     ledger = ledger_with_some_past()
     before = contents(ledger._tables)
 
@@ -75,7 +75,7 @@ def test_each_kind_of_event_is_taken_back_whole(event: Transfer) -> None:
     assert after == before
 
 
-def test_a_long_chain_is_taken_back_over_the_checkpoints_of_a_history() -> None:
+def test_a_long_chain_is_rolled_back_over_the_checkpoints_of_a_history() -> None:
     ledger = ledger_with_some_past()
     before = contents(ledger._tables)
     chain = [chained(Transfer(f"new-{number}", "a", "b", number)) for number in range(3 * CHECKPOINT_ROWS)]
@@ -88,7 +88,7 @@ def test_a_long_chain_is_taken_back_over_the_checkpoints_of_a_history() -> None:
     assert after["accounts.debits_posted"] == before["accounts.debits_posted"]
 
 
-def test_a_pending_that_was_taken_back_never_falls_due() -> None:
+def test_a_pending_that_was_rolled_back_never_falls_due() -> None:
     ledger = ledger_with_some_past()
     held_until = ledger.next_expiry
     gone = Transfer("gone", "a", "b", 1, flags=PENDING | LINKED, timeout_s=1)
@@ -104,7 +104,7 @@ def test_a_pending_that_was_taken_back_never_falls_due() -> None:
     assert ledger.next_expiry == held_until
 
 
-def test_a_pending_whose_post_was_taken_back_still_expires() -> None:
+def test_a_pending_whose_post_was_rolled_back_still_expires() -> None:
     ledger = ledger_with_some_past()
     post = Transfer("post", "", "", None, flags=POST | LINKED, target_id="held")
     ledger.apply(Command(1000, [CreateTransfers([post, BREAKER])]))

@@ -41,7 +41,7 @@ def pay(ledger: Ledger, first: int, count: int) -> None:
     ledger.apply(Command(ledger.time + 10**6, [CreateTransfers(events)]))
 
 
-QUESTIONS: dict[str, tuple[Callable[[Ledger], Callable[[Any], Page[Any]]], Any]] = {
+QUERIES: dict[str, tuple[Callable[[Ledger], Callable[[Any], Page[Any]]], Any]] = {
     "account_transfers": (lambda ledger: ledger.account_transfers, AccountQuery("a")),
     "account_balances": (lambda ledger: ledger.account_balances, AccountQuery("a")),
     "account_transfers of a code": (lambda ledger: ledger.account_transfers, AccountQuery("a", code=1)),
@@ -51,10 +51,10 @@ QUESTIONS: dict[str, tuple[Callable[[Ledger], Callable[[Any], Page[Any]]], Any]]
 
 
 @pytest.mark.parametrize("newest_first", [False, True], ids=["oldest first", "newest first"])
-@pytest.mark.parametrize("question", QUESTIONS)
-def test_pages_join_up_while_transfers_arrive(question: str, newest_first: bool) -> None:
+@pytest.mark.parametrize("name", QUERIES)
+def test_pages_join_up_while_transfers_arrive(name: str, newest_first: bool) -> None:
     ledger = busy_ledger()
-    ask, query = QUESTIONS[question]
+    ask, query = QUERIES[name]
     query = structs.replace(query, newest_first=newest_first, limit=QUERY_LIMIT_MAX)
     before = ask(ledger)(query).items
 
@@ -156,7 +156,7 @@ def test_an_account_has_no_balance_before_it_was_opened() -> None:
         (AccountQuery("a", direction="both"), "direction"),  # type: ignore[arg-type]  # what a caller might send
     ],
 )
-def test_a_question_that_cannot_be_is_refused_with_the_name_of_its_field(query: AccountQuery, field: str) -> None:
+def test_a_query_that_cannot_be_is_refused_with_the_name_of_its_field(query: AccountQuery, field: str) -> None:
     ledger = busy_ledger()
 
     for ask in (ledger.account_transfers, ledger.account_balances):
@@ -164,7 +164,7 @@ def test_a_question_that_cannot_be_is_refused_with_the_name_of_its_field(query: 
             ask(query)
 
 
-def test_the_other_questions_refuse_the_same() -> None:
+def test_the_other_queries_refuse_the_same() -> None:
     ledger = busy_ledger()
 
     with pytest.raises(ValueError, match=r"^limit: found 0"):

@@ -24,7 +24,7 @@ VERSIONS = range(COMMAND_VERSION_MIN, COMMAND_VERSION + 1)
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", VERSIONS)
-def test_recorded_commands_have_the_results_and_the_books_that_they_had(version: int) -> None:
+def test_recorded_commands_have_the_results_and_the_ledger_that_they_had(version: int) -> None:
     for number, run in enumerate(read(version)):
         steps = played((step.payload for step in run), new_ledger())
 

@@ -46,7 +46,7 @@ NAMES = ["c:de:1", "bank", "c:fr:1", "c", "c:de:2", "c:", "cash:1", ":x", "c::y"
 
 
 class Pair:
-    """A ledger that seals and drops as soon as it can, and the naive twin."""
+    """A ledger that seals and drops as soon as it can, and the naive model."""
 
     def __init__(self, sealed=None, **version):
         self.real, self.model = (
@@ -93,7 +93,7 @@ class Pair:
         return found
 
     def moved(self, account, offset=0):
-        """By the twin: each transfer with its value date."""
+        """By the model: each transfer with its value date."""
         return [
             (one.value_date or days.date_of((one.timestamp + offset) // DAY), one)
             for one in self.model.state.transfers.values()
@@ -103,7 +103,7 @@ class Pair:
         ]
 
     def expected(self, query, offset=0):
-        """By the twin, one account after the other."""
+        """By the model, one account after the other."""
         lines = defaultdict(lambda: [0] * 5)
         time = (days.day_number(query.value_date) + 1) * DAY - offset - 1 if query.value_date else query.at
         for name, account in self.model.state.accounts.items():
@@ -142,7 +142,9 @@ def go_on(pair, dice, offset=0):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("minutes", "lookup_work", "is_compiled"), [(0, 128, True), (-300, 1, True), (780, 8, False)])
-def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, lookup_work, is_compiled, monkeypatch):
+def test_sums_and_statements_are_those_of_the_model_whatever_is_paid_meanwhile(
+    minutes, lookup_work, is_compiled, monkeypatch
+):
     monkeypatch.setattr(report_queries, "_STEP", 4)
     monkeypatch.setattr(report_queries, "_LOOKUP_WORK", lookup_work)
     if not is_compiled:

@@ -1,4 +1,4 @@
-"""Plays every scenario of the tables to the real ledger and to its twin; the tables must name every result."""
+"""Plays every scenario of the tables to the real ledger and to its model; the tables must name every result."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.ledger.real import Real
 from tests.ledger.tables import Scenario, ScenarioFailure, Side, play, read_file, read_scenarios
 
 SCENARIOS = read_scenarios()
-SIDES: dict[str, Callable[[], Side]] = {"ledger": Real, "twin": LedgerModel}
+SIDES: dict[str, Callable[[], Side]] = {"ledger": Real, "model": LedgerModel}
 RESULTS: dict[str, type[Result]] = {
     "account": CreateAccountResult,
     "transfer": CreateTransferResult,
@@ -19,7 +19,7 @@ RESULTS: dict[str, type[Result]] = {
 }
 
 
-@pytest.mark.parametrize("side", ["ledger", pytest.param("twin", marks=pytest.mark.medium)])
+@pytest.mark.parametrize("side", ["ledger", pytest.param("model", marks=pytest.mark.medium)])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.name for scenario in SCENARIOS])
 def test_scenario(scenario: Scenario, side: str) -> None:
     try:

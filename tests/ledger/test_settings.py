@@ -24,7 +24,7 @@ def test_a_setting_changes_only_from_the_expected_value():
     assert (ledger.settings, ledger.transfer_count) == ({"a/b": b"three"}, 0)
 
 
-def test_an_act_is_recorded_only_if_it_changes_the_setting():
+def test_an_action_is_recorded_only_if_it_changes_the_setting():
     ledger = new_ledger()
     first, other = (
         AuditEvent("ann", "first", SetSetting("a/b", b"1", b"")),

@@ -1,4 +1,4 @@
-"""Images of the ledger: what they hold, and what happens with one that is none. The twin's tests restore at random."""
+"""What a snapshot of the ledger holds, and how an invalid one is refused. The model's tests restore at random."""
 
 import zlib
 from array import array

@@ -1,4 +1,4 @@
-"""Transactions, the switch to command version 4, and what leaves memory since. The twin covers the rules at random."""
+"""Transactions, the switch to command version 4, and what leaves memory since. The model covers the rules at random."""
 
 import pytest
 from msgspec.structs import replace

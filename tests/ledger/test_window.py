@@ -1,4 +1,4 @@
-"""What leaves the memory, and what the ledger says and refuses afterwards. The twin's runs drop rows at random."""
+"""What leaves the memory, and what the ledger says and refuses afterwards. The model's runs drop rows at random."""
 
 import weakref
 from collections.abc import Callable
@@ -246,7 +246,7 @@ def test_a_kept_transfer_that_ends_during_a_lookup_is_found() -> None:
     assert [record and record.id for record in run_slices(lookup)] == ["held", "x0"]
 
 
-def test_a_kept_transfer_that_ends_again_after_its_chain_was_taken_back_is_let_go_of_once() -> None:
+def test_a_kept_transfer_that_ends_again_after_its_chain_was_rolled_back_is_let_go_of_once() -> None:
     pair = Pair()
     pair.send(*(Transfer(f"p{i}", "a", "b", 1, flags=PENDING) for i in range(10)))
     pair.fill("x")
@@ -299,7 +299,7 @@ def test_all_reversals_together_never_exceed_a_transfer_that_was_dropped() -> No
     assert pair.send(back("r1", 4), back("r1", None)) == [result("exists"), result("exists_with_different_amount")]
 
 
-def test_new_ids_cost_one_question_a_command_and_no_search() -> None:
+def test_new_ids_cost_one_query_a_command_and_no_search() -> None:
     pair = Pair()
     pair.fill("x")
     pair.sealed.asked.clear()

@@ -68,7 +68,7 @@ def test_payments_are_slow_while_all_nodes_are_sick_and_no_node_restarts(
 
 
 def is_starved(cluster: LocalCluster, name: str) -> bool:
-    """Whether a node took at least half a second to answer ten questions that were 10 ms apart."""
+    """Whether a node took at least half a second to answer ten queries that were 10 ms apart."""
     waited_s = 0.0
     for _ in range(10):
         time.sleep(0.01)

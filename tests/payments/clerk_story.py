@@ -82,7 +82,7 @@ class ClerkStory(Story):
 
     def follow(self, told):
         if told.code == 1:
-            self.mend()
+            self.fix_file()
             self.flags["--retry-refused"] = ""
         elif answer := re.search(r"--rest (\S+) pays", told.text):
             self.flags["--rest"] = answer[1]

@@ -275,7 +275,7 @@ class Story:
             return self.decide(told)
         if told.code == 1:
             if told.says("--retry-refused"):
-                self.mend()
+                self.fix_file()
                 if "--run" in self.flags and self.dice.random() < 0.2:
                     return self.name_anew()
                 self.flags["--retry-refused"] = ""
@@ -382,7 +382,7 @@ class Story:
                     break
         self.write()
 
-    def mend(self) -> None:
+    def fix_file(self) -> None:
         """Take away the reasons for which the ledger refuses."""
         self.apply(CreateAccounts([Account(LATE_PAYEE, "EUR")]))
         self.apply(CreateTransfers([Transfer(f"fund {next(self.ids)}".replace(" ", "-"), "firm", POOR_PAYER, 10**7)]))

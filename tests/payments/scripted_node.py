@@ -1,6 +1,9 @@
-"""A node that keeps to the client protocol and to a script: real books, one process, failures on demand.
+"""A node that keeps to the client protocol and to a script: a real ledger, one process, failures on demand.
 
 The script says for each request, by its number, what shall befall it. Everything that happens can be waited for.
+
+A real node cannot be made to fail at a chosen request. The node of tests/client/peer.py can, but it has no ledger, and
+these tests check balances and the register of paid files.
 """
 
 import asyncio
@@ -74,7 +77,7 @@ class ScriptedNode:
         # How far the ledger's time is ahead of the clock.
         self.ahead_ns = 0
         self.offset_minutes = 0
-        # How many of the next questions for the time are refused.
+        # How many of the next queries for the time are refused.
         self.clock_refusals = 0
         self._late: list[RpcRequest] = []
         self.ledger = Ledger()
@@ -204,9 +207,9 @@ class ScriptedNode:
         if fate in (Fate.UNAVAILABLE, Fate.UNKNOWN, Fate.INVALID, Fate.RESTORED):
             writer.write(encode_error(request.message_id, fate.name.lower(), "as the script says"))
             return
-        is_question = request.method.startswith(("lookup", "account_transfers"))
+        is_query = request.method.startswith(("lookup", "account_transfers"))
         if fate in (Fate.DROP_BEFORE, Fate.LATE):
-            if fate is Fate.LATE and not is_question:
+            if fate is Fate.LATE and not is_query:
                 self._late.append(request)
             writer.close()
             return
@@ -214,7 +217,7 @@ class ScriptedNode:
             (events,) = _PARAMS.decode(request.params)
             self._note(held_events=array_length(events))
             await self._released.wait()
-        if is_question:
+        if is_query:
             writer.write(encode_response(request.message_id, self._look_up(request)))
             return
         timestamp, numbers = self._apply(request)

@@ -157,7 +157,7 @@ def test_a_payment_made_by_the_command_before_is_not_denied(office: Office) -> N
     assert office.has("cho") == [1000]
 
 
-def test_a_payer_whose_access_is_taken_back_hears_what_was_paid(office: Office) -> None:
+def test_a_payer_whose_access_is_revoked_hears_what_was_paid(office: Office) -> None:
     office.node.script = lambda number: Fate.ANSWER if number == 1 else Fate.INVALID
 
     assert office.pay(SALARIES + "poor,cho,5,EUR,salary\n", "--batch", "1") == 5
@@ -823,7 +823,7 @@ def test_payments_that_have_nothing_in_common_are_not_called_one_that_was_altere
     assert "more If it is" not in office.said
 
 
-def test_patience_counts_from_the_first_question_on(office: Office) -> None:
+def test_patience_counts_from_the_first_query_on(office: Office) -> None:
     office.node.are_notes_scripted = True
     office.node.script = lambda _: Fate.UNAVAILABLE
 

@@ -36,7 +36,7 @@ def posted(client: Client) -> dict[str, int]:
 
 
 def assert_paid_once(cluster: LocalCluster, path: Path, before: dict[str, int]) -> None:
-    """The ledger has moved by exactly what the file says, and every node has the same books."""
+    """The ledger has moved by exactly what the file says, and every node has the same ledger."""
     wanted = {currency: total.amount_minor for currency, total in check_file(PayOptions(path)).totals.items()}
     with Client(cluster.addresses) as client:
         moved = {currency: amount - before.get(currency, 0) for currency, amount in posted(client).items()}

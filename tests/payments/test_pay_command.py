@@ -105,7 +105,7 @@ def test_the_reason_of_a_refusal_survives_later_runs(processes, tmp_path: Path) 
     assert [row[:3] for row in rows[1:]] == [["42", "x3", "exceeds_credits"]]
 
 
-def test_a_report_of_lines_that_are_mended_goes_away(
+def test_a_report_of_lines_that_are_fixed_goes_away(
     processes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = payments(tmp_path, "x1,alice,bob,1.234,EUR")

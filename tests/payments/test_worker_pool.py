@@ -187,7 +187,7 @@ def test_without_a_majority_the_run_ends_after_its_patience_and_can_be_resumed(f
         resumed = pay_file(options(path, node))
 
         assert stopped.ending == "no_majority"
-        # "unavailable" did not happen, but the last question may have been open when its time was up.
+        # "unavailable" did not happen, but the last query may have been open when its time was up.
         assert stopped.may_have_happened or fate is Fate.UNAVAILABLE
         assert stopped.created == paid_before == 15
         assert "as the script says" in stopped.trouble
@@ -241,7 +241,7 @@ def test_a_node_that_comes_back_within_patience_is_waited_for(tmp_path: Path) ->
         node.script = lambda _: Fate.ANSWER
         summary = paying.summary()
 
-        # An answer that comes after the short deadline of its question is asked for again, and then "exists".
+        # An answer that comes after the short deadline of its query is asked for again, and then "exists".
         assert (summary.lines, summary.rejected, summary.ending) == (LINES, 0, "done")
         assert_paid_once(node)
 
@@ -324,7 +324,7 @@ def test_a_request_that_the_cluster_refuses_as_such_ends_the_run(tmp_path: Path)
 
 
 @pytest.mark.parametrize("before", [Fate.ANSWER, Fate.DROP_AFTER])
-def test_who_pays_while_the_books_are_restored_is_told_to_run_it_again(processes, tmp_path: Path, before: Fate) -> None:
+def test_who_pays_while_the_ledger_is_restored_is_told_to_run_it_again(processes, tmp_path: Path, before: Fate) -> None:
     with (
         opened(ScriptedNode(lambda number: before if number == 1 else Fate.RESTORED)) as node,
         pytest.raises(OutcomeUnknown, match="run the same command again"),
@@ -335,7 +335,7 @@ def test_who_pays_while_the_books_are_restored_is_told_to_run_it_again(processes
 @pytest.mark.usefixtures("on_threads")
 @pytest.mark.parametrize("fate", [Fate.RESTORED, Fate.UNAVAILABLE])
 def test_a_file_is_paid_only_if_the_ledger_confirms_it_at_the_end(tmp_path: Path, fate: Fate) -> None:
-    """Workers that were replaced since the books were restored have noticed nothing."""
+    """Workers that were replaced since the ledger was restored have noticed nothing."""
     path = payments(tmp_path)
     with opened(ScriptedNode()) as node:
 

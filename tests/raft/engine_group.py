@@ -1,6 +1,9 @@
 """A group of real engines in one thread: simulated clock and disks, messages delivered by hand or by a seed.
 
 Links are one-way and in order, as the transport's connections are. Nothing happens unless a test says so.
+
+The simulator's cluster cannot replace this one: it runs whole nodes and schedules their messages itself, whereas these
+tests deliver, hold back or drop single Raft messages to reach an exact interleaving.
 """
 
 import random
@@ -147,7 +150,7 @@ class Lab:
         size: int = 3,
         seed: int = 0,
         snapshots: SnapshotOptions | None = None,
-        is_founded: bool = True,
+        is_bootstrapped: bool = True,
         command_version: int = 1,
         **options: object,
     ) -> None:
@@ -160,12 +163,12 @@ class Lab:
         self._timeouts = random.Random(f"timeouts {seed}")
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.disks = {name: SimDisk(seed=seed * 100 + number) for number, name in enumerate(self.names)}
-        # As if the cluster had been founded before: these are the incarnations of the first disks.
+        # As if the cluster had been bootstrapped before: these are the incarnations of the first disks.
         self.bootstrap_config = {
             name: RaftMember("127.0.0.1:1", "", is_voter=True, incarnation=number, command_version=1)
             for number, name in enumerate(self.names, 1)
         }
-        self.unfounded = list(self.names) if is_founded else []
+        self.unstarted = list(self.names) if is_bootstrapped else []
         self._founders = tuple(self.names)
         # Of nodes that are to start with another release than the first.
         self.command_versions: dict[str, int] = {}
@@ -196,8 +199,8 @@ class Lab:
             disk, JournalOptions(**sizes, first_segment_bytes=sizes["segment_bytes"], cluster_id=CLUSTER)
         )
         hard_state = HardStateFile.open(disk, cluster_id=CLUSTER, draw=lambda: next(self._incarnations))
-        if name in self.unfounded:
-            self.unfounded.remove(name)
+        if name in self.unstarted:
+            self.unstarted.remove(name)
             bootstrap_config = encode_members(self.bootstrap_config)
             hard_state.bootstrap(bootstrap_config, bootstrap_id(bootstrap_config))
         known = dict.fromkeys(self.names, "127.0.0.1:1")

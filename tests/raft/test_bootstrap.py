@@ -1,4 +1,4 @@
-"""A cluster is founded once, by an act of its operator, and never because directories are empty."""
+"""A cluster is bootstrapped once, by an action of its operator, and never because directories are empty."""
 
 import pytest
 
@@ -25,10 +25,10 @@ def nothing(_result: object, _error: Exception | None) -> None:
 @pytest.fixture
 def new(clock: Clock) -> Lab:
     """Three empty disks, connected."""
-    return Lab(clock, is_founded=False)
+    return Lab(clock, is_bootstrapped=False)
 
 
-# ---- the act ---------------------------------------------------------------------------------------------------------
+# ---- the action ------------------------------------------------------------------------------------------------------
 
 
 def test_empty_directories_found_nothing_by_themselves(new: Lab) -> None:
@@ -39,7 +39,7 @@ def test_empty_directories_found_nothing_by_themselves(new: Lab) -> None:
     assert "run `raftpay found` once all its nodes are up" in engine(new, "n1").bootstrapper.waits_for
 
 
-def test_an_operator_founds_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
+def test_an_operator_bootstraps_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
     assert new.bootstrap()
     new.settle()
 
@@ -49,7 +49,7 @@ def test_an_operator_founds_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
     assert engine(new, "n1").bootstrapper.waits_for == ""
 
 
-def test_an_act_that_is_repeated_changes_nothing(new: Lab) -> None:
+def test_an_action_that_is_repeated_changes_nothing(new: Lab) -> None:
     """The answer to the first may have been lost."""
     new.bootstrap()
     first = engine(new, "n1").log.bootstrap_id
@@ -64,7 +64,7 @@ def test_an_act_that_is_repeated_changes_nothing(new: Lab) -> None:
     assert {engine(new, name).log.bootstrap_id for name in new.names} == {first}
 
 
-def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
+def test_a_founder_that_is_not_there_puts_the_action_off(new: Lab) -> None:
     new.kill("n3")
 
     with pytest.raises(MembershipError, match="n1 cannot reach n3: all initial members must be up") as refused:
@@ -85,14 +85,14 @@ def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
         ),
     ],
 )
-def test_an_act_that_two_nodes_could_understand_differently_is_refused(
+def test_an_action_that_two_nodes_could_understand_differently_is_refused(
     new: Lab, name: str, founders: list[str], reason: str
 ) -> None:
     with pytest.raises(MembershipError, match=reason):
         engine(new, name).bootstrapper.bootstrap(founders)
 
 
-def test_a_foundation_reaches_a_founder_that_was_away_when_it_was_told(new: Lab) -> None:
+def test_a_bootstrap_reaches_a_founder_that_was_away_when_it_was_told(new: Lab) -> None:
     new.bootstrap()
     new.kill("n3")
     new.settle()
@@ -105,7 +105,7 @@ def test_a_foundation_reaches_a_founder_that_was_away_when_it_was_told(new: Lab)
     assert voters(new, "n3") == ["n1", "n2", "n3"]
 
 
-def test_a_founder_that_gets_entries_before_it_is_told_of_the_foundation_becomes_a_voter(new: Lab) -> None:
+def test_a_founder_that_gets_entries_before_it_is_told_of_the_bootstrap_becomes_a_voter(new: Lab) -> None:
     new.bootstrap()
     new.kill("n3")
     new.start("n3")
@@ -129,7 +129,7 @@ def test_a_founder_that_gets_entries_before_it_is_told_of_the_foundation_becomes
     assert new.leader() == "n3"
 
 
-def test_a_foundation_survives_the_restart_of_all(new: Lab) -> None:
+def test_a_bootstrap_survives_the_restart_of_all(new: Lab) -> None:
     new.bootstrap()
     new.settle()
     for name in new.names:
@@ -140,10 +140,10 @@ def test_a_foundation_survives_the_restart_of_all(new: Lab) -> None:
     assert [voters(new, name) for name in new.names] == [["n1", "n2", "n3"]] * 3
 
 
-# ---- beside the books ------------------------------------------------------------------------------------------------
+# ---- beside the ledger -----------------------------------------------------------------------------------------------
 
 
-def with_books(clock: Clock) -> Lab:
+def with_ledger(clock: Clock) -> Lab:
     lab = Lab(clock)
     lab.elect("n1")
     lab.propose(b"money")
@@ -151,8 +151,8 @@ def with_books(clock: Clock) -> Lab:
     return lab
 
 
-def test_a_majority_with_empty_disks_does_not_begin_anew_without_the_one_that_has_the_books(clock: Clock) -> None:
-    lab = with_books(clock)
+def test_a_majority_with_empty_disks_does_not_begin_anew_without_the_one_that_has_the_ledger(clock: Clock) -> None:
+    lab = with_ledger(clock)
     for name in lab.names:
         lab.kill(name)
     for name in ("n1", "n2"):
@@ -173,8 +173,8 @@ def test_a_majority_with_empty_disks_does_not_begin_anew_without_the_one_that_ha
 
 
 def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_anew(clock: Clock) -> None:
-    """All founders were replaced, and come back with empty disks. Only n3 is reached by n4, which has the books."""
-    lab = with_books(clock)
+    """All founders were replaced, and come back with empty disks. Only n3 is reached by n4, which has the ledger."""
+    lab = with_ledger(clock)
     lab.join("n4")
     engine(lab, "n1").changes.add("n4", new_member("n4:1", "n4:2"), done=nothing)
     lab.run_s(1.0)
@@ -199,12 +199,12 @@ def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_an
     assert "its leader fills the directory" in engine(lab, "n1").bootstrapper.waits_for
 
 
-# ---- which founding --------------------------------------------------------------------------------------------------
+# ---- which bootstrap id ----------------------------------------------------------------------------------------------
 
 
-def test_a_node_of_another_founding_is_not_heard(clock: Clock) -> None:
-    """Same cluster id, same names, terms that coincide: its log would be taken for a part of these books."""
-    old, new = with_books(clock), Lab(clock, is_founded=False)
+def test_a_node_of_another_bootstrap_id_is_not_heard(clock: Clock) -> None:
+    """Same cluster id, same names, terms that coincide: its log would be taken for a part of this ledger."""
+    old, new = with_ledger(clock), Lab(clock, is_bootstrapped=False)
     new.wipe("n1")
     new.bootstrap()
 
@@ -214,8 +214,8 @@ def test_a_node_of_another_founding_is_not_heard(clock: Clock) -> None:
     assert refusal(ours.hello("n3"), engine(new, "n3").hello("n1"), ["n3"]) == ""
 
 
-def test_an_emptied_node_belongs_to_the_founding_that_fills_it(clock: Clock) -> None:
-    lab = with_books(clock)
+def test_an_emptied_node_belongs_to_the_cluster_that_fills_it(clock: Clock) -> None:
+    lab = with_ledger(clock)
     bootstrap_config = engine(lab, "n1").log.bootstrap_id
 
     lab.wipe("n3")
@@ -226,9 +226,9 @@ def test_an_emptied_node_belongs_to_the_founding_that_fills_it(clock: Clock) -> 
     assert voters(lab, "n1") == ["n1", "n2", "n3"]
 
 
-def test_a_directory_of_an_earlier_release_finds_out_its_founding(clock: Clock) -> None:
+def test_a_directory_of_an_earlier_release_finds_out_its_bootstrap_id(clock: Clock) -> None:
     """A founder has it in the configuration it began with; one that joined later asks those whom it knows."""
-    lab = with_books(clock)
+    lab = with_ledger(clock)
     bootstrap_config = engine(lab, "n1").log.bootstrap_id
     lab.wipe("n3")
     lab.run_s(1.0)

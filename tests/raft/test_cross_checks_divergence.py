@@ -1,4 +1,4 @@
-"""How members notice that one of them has other books (raftpay/raft/cross_checks.py)."""
+"""How members notice that one of them has another ledger (raftpay/raft/cross_checks.py)."""
 
 from collections.abc import Iterator
 
@@ -49,7 +49,7 @@ def group(clock: Clock) -> Group:
     return Group()
 
 
-def test_members_with_the_same_books_go_on(group: Group, clock: Clock) -> None:
+def test_members_with_the_same_ledger_go_on(group: Group, clock: Clock) -> None:
     for index in range(1, 200):
         group.sample(index, n1=index, n2=index, n3=index)
 
@@ -96,7 +96,9 @@ def test_where_two_differ_and_one_is_away_nothing_is_answered_until_it_is_back(g
     assert not group.members["n1"].may_have_diverged
 
 
-def test_where_a_sample_is_a_part_of_the_books_a_doubt_lasts_until_all_was_compared(group: Group, clock: Clock) -> None:
+def test_where_a_sample_is_a_part_of_the_ledger_a_doubt_lasts_until_all_was_compared(
+    group: Group, clock: Clock
+) -> None:
     def sample(index: int, **digests: int) -> None:
         for name, digest in digests.items():
             group.members[name].record_sample(index, digest, 3)
@@ -123,7 +125,7 @@ def test_a_follower_that_is_slow_raises_no_doubt(group: Group, clock: Clock) -> 
     assert group.members["n1"].dispute == ""
 
 
-def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None:
+def test_no_snapshot_is_made_while_it_may_hold_a_diverged_ledger(clock: Clock) -> None:
     lab = Lab(clock, snapshots=FREQUENT)
     lab.elect("n1")
     lab.propose(b"x")
@@ -147,7 +149,7 @@ def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None
 
 
 @pytest.mark.parametrize(("size", "gone"), [(3, ["n3"]), (5, ["n3", "n4", "n5"])])
-def test_a_leader_whose_books_are_in_doubt_asks_another_to_lead(clock: Clock, size: int, gone: list[str]) -> None:
+def test_a_leader_whose_ledger_is_in_doubt_asks_another_to_lead(clock: Clock, size: int, gone: list[str]) -> None:
     """Seeds 54000080 and 110000606. Of five, two cannot commit the last entry."""
     lab = Lab(clock, size=size)
     leader = lab.elect("n1")

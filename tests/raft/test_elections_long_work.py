@@ -60,9 +60,9 @@ def test_nobody_helps_a_node_that_has_missed_that_the_leader_is_busy(lab: Lab, a
     lab.deliver("n1", "n2")
     lab.clock.now_s += 2 * leader.options.election_timeout_max_s
 
-    question = PreVote(leader.term + 1, leader.last_index, leader.term)
+    request = PreVote(leader.term + 1, leader.last_index, leader.term)
 
-    assert not lab.members[asked].engine.elections.answer_pre_vote(question).granted
+    assert not lab.members[asked].engine.elections.answer_pre_vote(request).granted
 
 
 def test_a_leader_that_is_no_longer_busy_is_replaced_as_soon_as_ever(lab: Lab) -> None:

@@ -293,7 +293,7 @@ def test_6_4_a_leader_that_was_replaced_confirms_no_read(lab: Lab) -> None:
     assert [type(answer) for answer in answers] == [NotLeaderError]
 
 
-def test_6_4_a_follower_that_loses_its_leader_gives_up_its_questions(lab: Lab) -> None:
+def test_6_4_a_follower_that_loses_its_leader_gives_up_its_queries(lab: Lab) -> None:
     lab.elect("n1")
     lab.settle()
     answers: list[Exception | None] = []

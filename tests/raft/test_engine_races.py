@@ -12,8 +12,8 @@ from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndexRepl
 from tests.raft.engine_group import Clock, Lab
 
 
-def test_an_answer_to_a_question_of_an_earlier_life_confirms_no_read(lab: Lab) -> None:
-    """What S13 is for commands. Between question and answer a write was acknowledged, so the answer is too old."""
+def test_an_answer_to_a_query_of_an_earlier_life_confirms_no_read(lab: Lab) -> None:
+    """What S13 is for commands. Between query and answer a write was acknowledged, so the answer is too old."""
     lab.elect("n1")
     lab.settle()
     lab.members["n2"].engine.request_read(lambda error: None)
@@ -45,7 +45,7 @@ def test_an_answer_to_a_question_of_an_earlier_life_confirms_no_read(lab: Lab) -
     assert seen == [[b"money"]]
 
 
-def test_a_question_that_a_leader_between_two_connections_could_not_answer_is_not_left_open(lab: Lab) -> None:
+def test_a_query_that_a_leader_between_two_connections_could_not_answer_is_not_left_open(lab: Lab) -> None:
     lab.elect("n1")
     lab.settle()
     lab.disconnect("n1", "n2")

@@ -1,4 +1,8 @@
-"""Members of a group over real sockets, journals and fsyncs, in one process."""
+"""Tests RaftNode over real sockets, journals and fsyncs, in one process.
+
+The members run a toy state machine instead of the ledger, so that a test can propose any bytes, or an entry that cannot
+be applied. That is why they are not the whole nodes of tests/server/cluster.py.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -24,6 +28,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from tests.raft.engine_group import PlainHost
 from tests.raft.test_transport import free_addresses
+from tests.server.cluster import until
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
 
@@ -71,30 +76,18 @@ class Group:
 
     async def leader(self) -> Member:
         """Wait until a member leads and is ready."""
-        while True:
-            for member in self.members.values():
-                if member.raft.is_ready:
-                    return member
-            await self._next_turn()
+        await until(lambda: any(member.raft.is_ready for member in self.members.values()))
+        return next(member for member in self.members.values() if member.raft.is_ready)
 
     async def wait_applied(self, member: Member, payload: bytes) -> None:
-        await self.wait_until(lambda: payload in member.machine.applied)
-
-    async def wait_until(self, is_so: Callable[[], bool]) -> None:
-        while not is_so():
-            await self._next_turn()
-
-    async def _next_turn(self) -> None:
-        # The members tick on this loop: a short wait gives them their turns. Bounded by the deadline of the test.
-        await asyncio.sleep(0.005)
+        await until(lambda: payload in member.machine.applied)
 
 
-async def found(first: Member) -> None:
-    while True:
-        with suppress(MembershipError):  # It has yet to hear the others.
-            first.raft.bootstrap(first.options.peers)
-            return
-        await asyncio.sleep(0.005)
+def try_bootstrap(first: Member) -> bool:
+    with suppress(MembershipError):  # It has yet to hear the others.
+        first.raft.bootstrap(first.options.peers)
+        return True
+    return False
 
 
 def with_group(tmp_path: Path, test: Callable[[Group], Awaitable[None]]) -> None:
@@ -107,7 +100,7 @@ def with_group(tmp_path: Path, test: Callable[[Group], Awaitable[None]]) -> None
                 for member in members.values():
                     await member.start()
                     started.append(member)
-                await found(members["n1"])
+                await until(lambda: try_bootstrap(members["n1"]))
                 await test(Group(members))
         finally:
             for member in started:
@@ -137,14 +130,14 @@ def test_a_peer_that_asks_before_it_can_be_answered_is_answered_then(tmp_path: P
         name, chunks = asker.options.name, list[bytes]()
         entry = entry_name(leader.journal.last_index, leader.journal.term_at(leader.journal.last_index))
         await asker.stop()
-        await group.wait_until(lambda: name not in leader.raft.files.connected())
+        await until(lambda: name not in leader.raft.files.connected())
         leader.raft.files.received(name, FileFetch(entry, 0, 100))
 
         await asker.start()
         files = asker.raft.files
         files.send = lambda _peer, _message: None  # It does not ask again.
         files.fetch(entry, 100, lambda data, _: chunks.append(data), lambda _: None, peers=[leader.options.name])
-        await group.wait_until(lambda: bool(chunks))
+        await until(lambda: bool(chunks))
 
         assert chunks[0].endswith(b"money")
 
@@ -269,7 +262,7 @@ def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
         leader = await group.leader()
         preferred, third = (member for member in group.members.values() if member is not leader)
         await third.raft.stop()
-        await group.wait_until(lambda: any(not peer.is_connected for peer in leader.raft.peers()))
+        await until(lambda: any(not peer.is_connected for peer in leader.raft.peers()))
         leader.raft._engine.membership._options = replace(leader.options, preferred_leaders=(preferred.options.name,))
 
         leader.raft._handover.hand_over_if_not_preferred()
@@ -446,7 +439,7 @@ def test_every_member_learns_how_the_others_run_and_followers_measure_each_other
         def told() -> HealthStats:
             return leader.raft.health.peers.get(one, HealthStats())
 
-        await group.wait_until(lambda: other in told().links and told().busy > 0)
+        await until(lambda: other in told().links and told().busy > 0)
         link = told().links[other]
         assert 0 < link.usual_s <= link.round_trip_s
         assert set(leader.raft.retransmits()) == {one, other}

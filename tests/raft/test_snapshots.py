@@ -196,7 +196,7 @@ def test_7_a_node_that_goes_on_does_not_ask_to_be_rebuilt(lab: Lab, caplog: pyte
     assert "rebuild" not in caplog.text
 
 
-def doubt_books(lab: Lab) -> None:
+def doubt_ledger(lab: Lab) -> None:
     """Those of n1 and n2 differ."""
     for digest, name in enumerate(("n1", "n2"), 1):
         engine = lab.members[name].engine
@@ -205,10 +205,10 @@ def doubt_books(lab: Lab) -> None:
     assert lab.members["n1"].engine.cross_checks.divergence.may_have_diverged
 
 
-def test_7_books_in_doubt_replace_a_damaged_snapshot_once_no_others_are_left(lab: Lab) -> None:
+def test_7_a_ledger_in_doubt_replaces_a_damaged_snapshot_once_no_others_are_left(lab: Lab) -> None:
     """Seed 136000862: the leader's memory had the last copy, and it neither wrote it nor filled its followers."""
     leave_behind(lab)
-    doubt_books(lab)
+    doubt_ledger(lab)
     snapshots = lab.members["n1"].snapshots
     assert snapshots is not None
     for info in (snapshots.store.previous, snapshots.store.newest):
@@ -217,7 +217,7 @@ def test_7_books_in_doubt_replace_a_damaged_snapshot_once_no_others_are_left(lab
     lab.start("n3")
     lab.connect_all()
     lab.run_s(3)
-    assert snapshots.index == 0, "n2 may be right, and n3 must not be filled with other books"
+    assert snapshots.index == 0, "n2 may be right, and n3 must not be filled with another ledger"
 
     lab.wipe("n2")
     lab.run_s(3)
@@ -225,10 +225,10 @@ def test_7_books_in_doubt_replace_a_damaged_snapshot_once_no_others_are_left(lab
     assert lab.members["n2"].applied == lab.members["n3"].applied == lab.members["n1"].applied
 
 
-def test_7_the_last_books_in_doubt_are_not_written_while_the_disk_has_older_ones(lab: Lab) -> None:
+def test_7_the_last_ledger_in_doubt_is_not_written_while_the_disk_has_an_older_one(lab: Lab) -> None:
     leave_behind(lab)
     write(lab, 1)
-    doubt_books(lab)
+    doubt_ledger(lab)
     snapshots, newest = lab.members["n1"].snapshots, newest_of_leader(lab)
     assert snapshots is not None
     assert newest.index < lab.members["n1"].engine.applied_index
@@ -464,7 +464,7 @@ def test_a_file_that_is_being_verified_stays_though_another_was_given_up(sealed:
 def test_7_a_file_that_a_peers_copy_has_replaced_is_offered_with_the_next_snapshot(
     sealed: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another release may pack the same rows into other bytes; what the scrubber mends with is then no damage."""
+    """Another release may pack the same rows into other bytes; what the scrubber repairs with is then no damage."""
     other = HISTORY[::-1]
     for name in ("n1", "n2"):
         sealed.disks[name].open(SEALED.name).pwrite(other, 0)
@@ -577,7 +577,7 @@ def test_a_snapshot_that_the_machine_cannot_take_stops_the_node(lab: Lab, monkey
         lab.run_s(3)
 
 
-def test_a_snapshot_of_wrong_books_is_not_used_and_asked_for_again_later(
+def test_a_snapshot_of_a_diverged_ledger_is_not_used_and_asked_for_again_later(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Seed 153: a balance had changed in the memory of its maker, and whoever fetched it stopped."""
@@ -600,7 +600,7 @@ def test_a_snapshot_of_wrong_books_is_not_used_and_asked_for_again_later(
     lab.check_outcome()
 
 
-def test_after_a_snapshot_of_wrong_books_another_one_is_fetched_at_once(
+def test_after_a_snapshot_of_a_diverged_ledger_another_one_is_fetched_at_once(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Seed 132002961 of five nodes: the next leader's had to wait for five seconds, too."""
@@ -625,7 +625,9 @@ def test_after_a_snapshot_of_wrong_books_another_one_is_fetched_at_once(
     assert behind.applied == lab.members["n1"].applied
 
 
-def test_a_power_loss_does_not_bring_back_a_snapshot_of_wrong_books(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_power_loss_does_not_bring_back_a_snapshot_of_a_diverged_ledger(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Seed 7000138 of five nodes: the next start took it for the node's own, and refused."""
     leave_behind(lab)
     refused = set[str]()

@@ -20,7 +20,7 @@ def cluster(clock, *, size=3, spares=1, zones="", after_s=AFTER_S):
     """n1 leads, and the last nodes are spares. zones: a letter for each node."""
     names = [f"n{number}" for number in range(1, size + spares + 1)]
     options = {"spares": names[size:], "zones": dict(zip(names, zones, strict=False)), "replace_after_s": after_s}
-    lab = Lab(clock, size=len(names), is_founded=False, command_version=5, **options)
+    lab = Lab(clock, size=len(names), is_bootstrapped=False, command_version=5, **options)
     lab.bootstrap()
     lab.settle()
     lab.elect("n1")
@@ -271,7 +271,7 @@ def test_older_releases_never_lead_a_spare(clock):
     with pytest.raises(MembershipError, match="need command version 5"):
         Lab(clock, command_version=4).elect("n1").changes.add("n4", new_member("a:1", "a:2", is_spare=True), nothing)
     with pytest.raises(MembershipError, match="need command version 5"):
-        Lab(clock, size=4, is_founded=False, command_version=4, spares=["n4"]).bootstrap()
+        Lab(clock, size=4, is_bootstrapped=False, command_version=4, spares=["n4"]).bootstrap()
     assert msgspec.msgpack.decode(encode_members({"n1": Member("a", "b", True, 7, 5)})) == {"n1": ["a", "b", 1, 7, 5]}
 
     lab = cluster(clock)

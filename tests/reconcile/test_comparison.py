@@ -62,7 +62,7 @@ class Told(RealState):
 
 
 def histories(seed: int) -> tuple[Told, Told]:
-    """The books of before, and those of now: they lack the last commands, and have others, some of them repeated."""
+    """The old ledger and the new one, which lacks the last commands and has others, some of them repeated."""
     dice, maker = Random(seed), CommandMaker(has_long_batches=True)
     old, new = Told(), Told()
     first, lost_after = maker.first_command(), dice.randrange(60)
@@ -171,8 +171,8 @@ def test_the_last_transfer_of_a_linked_chain_is_not_paid_alone() -> None:
     ]
 
 
-def test_an_act_directly_after_the_recovery_point_is_listed() -> None:
-    """The ledger records it with the time of the event before, which both books have."""
+def test_an_audit_event_directly_after_the_recovery_point_is_listed() -> None:
+    """The ledger records it with the time of the event before, which both ledgers have."""
     old, new = Told(), Told()
     for told in (old, new):
         told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
@@ -187,7 +187,7 @@ def test_an_act_directly_after_the_recovery_point_is_listed() -> None:
 
 
 def test_an_import_that_was_repeated_hides_nothing_before_it() -> None:
-    """It has the same time in both books."""
+    """It has the same time in both ledgers."""
     old, new = Told(), Told()
     for told in (old, new):
         told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
@@ -199,8 +199,8 @@ def test_an_import_that_was_repeated_hides_nothing_before_it() -> None:
     assert [(finding.record.id, finding.fate) for finding in compare(old, new)] == [("lost", TransferFate.LOST)]
 
 
-# Transfers made before the recovery and lost, those made since, and what is said of the lost ones. Both books have the
-# reservation "hold" of 5 from ann to ben.
+# Transfers made before the recovery and lost, those made since, and what is said of the lost ones. Both ledgers have
+# the reservation "hold" of 5 from ann to ben.
 HOLD = Transfer("hold", "ann", "ben", 5, flags=TransferFlag.PENDING)
 POST = Transfer("post", "", "", None, flags=TransferFlag.POST_PENDING, target_id="hold")
 VOID = Transfer("void", "", "", None, flags=TransferFlag.VOID_PENDING, target_id="hold")
@@ -242,7 +242,7 @@ def test_what_is_said_of_a_lost_transfer(
 
 @pytest.mark.parametrize(("lost", "fate"), [(POST, TransferFate.DECIDE), (VOID, TransferFate.NOTHING)])
 def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Transfer, fate: TransferFate) -> None:
-    """Closed books have no time: it is pending until they are opened."""
+    """A closed ledger has no time: it is pending until the ledger is opened."""
     old, new = Told(), Told()
     for told in (old, new):
         told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))

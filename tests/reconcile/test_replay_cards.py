@@ -59,7 +59,7 @@ SMALL = replace(HOLD, amount=10)
 
 
 class Worded(CardMaker):
-    """Its acts read as those of the service. The offset is set once, because it moves the days of all rows."""
+    """Its audit events read as those of the service. The offset is set once, because it moves the days of all rows."""
 
     def first_command(self):
         first = super().first_command()
@@ -138,7 +138,7 @@ def test_a_hold_that_expired_for_want_of_its_extension_is_named_and_its_capture_
 
 
 @pytest.mark.parametrize(("timeout_s", "left", "status"), [(0, [], "closed"), (10, ["final"], "open")])
-def test_an_account_is_closed_for_good_again_or_named(timeout_s, left, status):
+def test_an_account_is_closed_permanently_again_or_named(timeout_s, left, status):
     closing = replace(HOLD, flags=HOLD.flags | CLOSING_DEBIT, timeout_s=timeout_s)
     old, new = parted([replace(RELEASE, id="final", flags=POST | FORCED)], shared=[closing])
 

@@ -181,7 +181,7 @@ def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:
     return url, config, old
 
 
-def test_the_new_books_are_not_compared_with_their_own_backup(tmp_path: Path) -> None:
+def test_the_new_ledger_is_not_compared_with_its_own_backup(tmp_path: Path) -> None:
     url, config, old = backed_up(tmp_path)
     assert raftpay("restore", "--config", str(config), "--from", url, "--to-index", str(LAST - 2)).exit_code == 0
     new = load(config).nodes["n1"].data
@@ -217,7 +217,7 @@ def test_a_restore_before_a_mistake_is_not_undone_by_what_reconcile_prints(tmp_p
     assert (denied.exit_code, "would pay t50-0 again" in denied.stderr) == (ExitCode.USAGE, True)
 
 
-def test_books_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
+def test_ledgers_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
     """The payments of the one would be paid again in the other."""
     old = node(tmp_path / "n1", sizes=SIZES)
     DataDirectory.open(tmp_path / "n2", cluster_id="another", node_name="n2").close()

@@ -79,7 +79,7 @@ class Receiver:
 
     @property
     def kept(self):
-        """By the rule in docs/guides/receivers.md."""
+        """By the rule in docs/develop/events.md."""
         stored = {}
         for event in self.taken:
             if event["cursor"] not in stored and event["kind"] == "ledger.rewound":

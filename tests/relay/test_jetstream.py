@@ -107,7 +107,7 @@ def test_a_stream_that_stores_what_this_one_republishes_gets_every_event(tmp_pat
     run_scenario(scenario)
 
 
-def test_an_unanswered_question_about_the_stream_is_asked_again(tmp_path, monkeypatch):
+def test_an_unanswered_query_about_the_stream_is_asked_again(tmp_path, monkeypatch):
     async def unanswered(*_):
         raise nats.errors.TimeoutError
 
@@ -123,7 +123,7 @@ def test_an_unanswered_question_about_the_stream_is_asked_again(tmp_path, monkey
     run_scenario(scenario)
 
 
-def test_a_forbidden_question_about_the_stream_is_called_forbidden(tmp_path, caplog):
+def test_a_forbidden_query_about_the_stream_is_called_forbidden(tmp_path, caplog):
     users = 'authorization {users: [{user: u, password: p, permissions: {publish: {deny: "$JS.API.STREAM.INFO.>"}}}]}'
 
     async def scenario():

@@ -15,9 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from raftpay.config import render_local
 from raftpay.local.cluster import LocalCluster
-from raftpay.local.ports import free_pairs
+from tests.server.cluster import cluster_text
 
 HERE: Final = Path(__file__).resolve().parent
 DEADLINE_S: Final = 120
@@ -25,7 +24,7 @@ DEADLINE_S: Final = 120
 
 @dataclass(frozen=True)
 class Release:
-    """payments: its documented module for paying files. needs_found: its clusters wait for `raftpay found`.
+    """payments: its documented module for paying files. needs_bootstrap: its clusters wait for `raftpay found`.
 
     rolls: its nodes and clients talk to present nodes.
     has_transactions: and metadata, and the stream of changes.
@@ -35,7 +34,7 @@ class Release:
 
     commit: str
     payments: str = "raftpay.payments"
-    needs_found: bool = True
+    needs_bootstrap: bool = True
     has_backup: bool = True
     rolls: bool = True
     has_transactions: bool = False
@@ -50,7 +49,7 @@ class Release:
 FIRST: Final = Release(
     "a4edf80",
     "raftpay.ops.pay",
-    needs_found=False,
+    needs_bootstrap=False,
     has_backup=False,
     rolls=False,
     changed=(
@@ -118,13 +117,17 @@ def unpack(release: Release, folder: Path) -> Code:
 
 
 class Nodes(LocalCluster):
-    """Three nodes, each of any release. Nothing is started or bootstrapped by itself."""
+    """A LocalCluster whose three nodes each run the code of any release.
+
+    It writes the cluster file beforehand, because LocalCluster bootstraps a cluster whose file it has written. Here a
+    test does that, with the code of the release.
+    """
 
     def __init__(self, folder: Path, settings: str = "") -> None:
         folder.mkdir()
         # Short stops; and no election merely because the machine is busy.
         raft = "[raft]\ntransfer_timeout_s = 0.5\nelection_timeout_min_s = 0.8\nelection_timeout_max_s = 1.6\n"
-        (folder / "cluster.toml").write_text(render_local(cluster_id="test", ports=free_pairs(3)) + raft + settings)
+        (folder / "cluster.toml").write_text(cluster_text(raft + settings))
         self._next_environment = PRESENT.environment
         super().__init__(folder, environment=self._next_environment)
         self.open()

@@ -115,7 +115,7 @@ def lost(release: Release, before: set[str], now: set[str]) -> list[str]:
 
 def bootstrap(release: Release, old: Code, nodes: Nodes) -> None:
     nodes.run(old)
-    old.run(nodes.directory, ["must", *(["found"] if release.needs_found else [])], ["open_accounts"])
+    old.run(nodes.directory, ["must", *(["found"] if release.needs_bootstrap else [])], ["open_accounts"])
 
 
 def credited(nodes: Nodes, account: str) -> int:

@@ -1,4 +1,4 @@
-"""Epochs in the replicated state: closed books, turns from one epoch to the next, and their record in snapshots."""
+"""Epochs in the replicated state: a closed ledger, turns from one epoch to the next, and their record in snapshots."""
 
 from msgspec.structs import replace
 
@@ -15,7 +15,7 @@ def opening(time: int, account: str) -> bytes:
     return build_command(time, [check_create_accounts(packed([Account(account, "EUR")]))])
 
 
-def test_a_command_has_no_effect_in_closed_books() -> None:
+def test_a_command_has_no_effect_in_a_closed_ledger() -> None:
     machine = LedgerStateMachine(ledger := Ledger())
     machine.epoch = CLOSED
 

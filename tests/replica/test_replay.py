@@ -1,4 +1,4 @@
-"""`check --deep`: books that are made again from snapshot and journal, beside what is sealed."""
+"""`check --deep`: a ledger that is rebuilt from snapshot and journal, beside what is sealed."""
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -100,7 +100,7 @@ def test_a_whole_node_is_replayed_and_left_as_it_is(tmp_path: Path) -> None:
     assert content(path) == before
 
 
-def mended(*kinds: type[LedgerPart]) -> Change:
+def altered(*kinds: type[LedgerPart]) -> Change:
     """A cent more on both sides of alice, in these parts of the snapshot, whose crcs are right."""
 
     def changed(part: LedgerPart) -> LedgerPart:
@@ -146,9 +146,9 @@ def without_segment(number: int) -> Change:
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        pytest.param(mended(AccountsPart), "do not follow from the transfers", id="balance"),
+        pytest.param(altered(AccountsPart), "do not follow from the transfers", id="balance"),
         pytest.param(
-            mended(AccountsPart, OpeningPart),
+            altered(AccountsPart, OpeningPart),
             "segment 1: the debits posted of 1 accounts at its end do not match its rows, "
             f"first 'alice': 1401 in the snapshot of entry {SNAPSHOT_AT}, 1400 by the rows",
             id="balance and opening",
@@ -219,7 +219,7 @@ def test_what_a_running_node_has_in_memory_must_be_what_its_disk_gives(tmp_path:
 
 def test_the_command_says_what_it_replayed_and_ends_with_1_on_a_changed_snapshot(tmp_path: Path) -> None:
     good = node(tmp_path / "good", sizes=WindowSizes())
-    bad = node(tmp_path / "bad", sizes=WindowSizes(), change=mended(AccountsPart))
+    bad = node(tmp_path / "bad", sizes=WindowSizes(), change=altered(AccountsPart))
 
     whole = CliRunner().invoke(root, ["check", "--deep", "--data", str(good)])
     changed = CliRunner().invoke(root, ["check", "--deep", "--data", str(bad)])

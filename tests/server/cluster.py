@@ -1,9 +1,13 @@
-"""Clusters of three real nodes on one loop: real sockets on loopback, and real journals in tmp_path."""
+"""Runs real nodes on the test's own event loop, with real sockets on loopback and real journals in tmp_path.
+
+Use this instead of `LocalCluster` only if a test must read or change a node's internals, such as its Raft engine,
+fence or ledger. `LocalCluster` cannot offer that, because its nodes are other processes.
+"""
 
 import asyncio
 import contextlib
 import random
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +17,7 @@ import msgspec
 from raftpay.config import ClusterConfig, RaftConfig, render_local
 from raftpay.errors import MembershipError
 from raftpay.ledger import Account, Transfer
+from raftpay.local.ports import free_pairs
 from raftpay.raft.engine import Engine
 from raftpay.server.node import Node
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
@@ -129,22 +134,22 @@ class Cluster:
     costs little: the first election is hurried, and the next begins when a leader hangs up.
     """
 
-    def __init__(self, config: ClusterConfig, *, is_founded: bool = False) -> None:
+    def __init__(self, config: ClusterConfig, *, is_bootstrapped: bool = False) -> None:
         if config.raft.election_timeout_max_s == RaftConfig().election_timeout_max_s:
             config = replace(config, raft=replace(config.raft, election_timeout_min_s=1.5, election_timeout_max_s=2.0))
         self.config = config
         self.nodes: dict[str, Node] = {}
         self._clients: list[Client] = []
-        self._is_founded, self._is_new = is_founded, True
+        self._is_bootstrapped, self._is_new = is_bootstrapped, True
 
     async def start(self, *names: str, **options: Any) -> None:  # Any: Node.start's own
-        """Start nodes; the first time that all run, the cluster is founded."""
+        """Start nodes; the first time that all run, the cluster is bootstrapped."""
         for name in names or tuple(self.config.nodes):
             self.nodes[name] = await Node.start(self.config, name, **{"watches_files": False, **options})
         if self._is_new and self.nodes.keys() == self.config.nodes.keys():
             self._is_new = False
-            if not self._is_founded:
-                await until(self.try_found)
+            if not self._is_bootstrapped:
+                await until(self.try_bootstrap)
             await self._hurry_election()
 
     async def _hurry_election(self) -> None:
@@ -164,8 +169,8 @@ class Cluster:
             for one in engines:
                 one.elections.leader_hung_up(may_campaign=one is candidate)
 
-    def try_found(self) -> bool:
-        """Found the cluster as its operator does. False while the founders have yet to meet."""
+    def try_bootstrap(self) -> bool:
+        """Bootstrap the cluster as its operator does. False while the founders have yet to meet."""
         founders = [node.name for node in self.config.nodes.values() if not node.joins]
         try:
             self.nodes[min(founders)].raft.bootstrap(founders)
@@ -217,6 +222,6 @@ class Cluster:
 STEADY = "[raft]\nelection_timeout_min_s = 1.5\nelection_timeout_max_s = 2.0\n"
 
 
-def cluster_text(ports: Iterable[int], settings: str = "") -> str:
-    numbers = list(ports)
-    return render_local(cluster_id="test", ports=list(zip(numbers[::2], numbers[1::2], strict=True))) + settings
+def cluster_text(settings: str = "", *, cluster_id: str = "test") -> str:
+    """Return a cluster file for three nodes on free ports, followed by the TOML in `settings`."""
+    return render_local(cluster_id=cluster_id, ports=free_pairs(3)) + settings

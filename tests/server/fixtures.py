@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from raftpay.config import ClusterConfig, parse
-from raftpay.local.ports import free_ports
 from tests.server.cluster import Cluster, cluster_text
 
 
@@ -16,7 +15,7 @@ def make_config(in_process_nodes, tmp_path: Path) -> Callable[..., ClusterConfig
     """A configuration of three nodes with small files; settings: TOML such as "[limits]\\nconnections_max = 2\\n"."""
 
     def make(settings: str = "") -> ClusterConfig:
-        text = cluster_text(free_ports(6), settings)
+        text = cluster_text(settings)
         if "[journal]" not in settings:
             text += "[journal]\nsegment_bytes = 16777216\nreserve_bytes = 1048576\n"
         if "[raft]" not in settings:

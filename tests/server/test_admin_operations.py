@@ -1,4 +1,4 @@
-"""Who may do what, changed while a cluster under TLS runs: tokens, and names whose access was taken back."""
+"""Who may do what, changed while a cluster under TLS runs: tokens, and names whose access was revoked."""
 
 import asyncio
 import contextlib
@@ -68,7 +68,7 @@ def no_hang_ups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_hang_ups")
-def test_a_token_works_until_it_is_taken_back_on_open_connections_too(tmp_path: Path) -> None:
+def test_a_token_works_until_it_is_revoked_on_open_connections_too(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
             addresses = cluster.config.client_addresses
@@ -105,7 +105,7 @@ def test_a_token_works_until_it_is_taken_back_on_open_connections_too(tmp_path: 
 
 
 @pytest.mark.usefixtures("no_hang_ups")
-def test_access_that_a_restore_brings_back_ends_before_the_books_open(tmp_path: Path) -> None:
+def test_access_that_a_restore_brings_back_ends_before_the_ledger_opens(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
             nodes = cluster.nodes.values()
@@ -133,7 +133,7 @@ def test_access_that_a_restore_brings_back_ends_before_the_books_open(tmp_path: 
     run_scenario(scenario)
 
 
-def test_access_by_certificate_is_taken_back_by_name(tmp_path: Path) -> None:
+def test_access_by_certificate_is_revoked_by_name(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
             certificates.make_client_certificate("pay", tls, "alice", role="payer")
@@ -237,7 +237,7 @@ def test_strangers_may_log_in_and_nothing_else(tmp_path: Path, monkeypatch: pyte
     run_scenario(scenario)
 
 
-def test_acts_are_on_record_with_who_did_them(tmp_path: Path) -> None:
+def test_audit_events_say_who_acted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
             addresses = cluster.config.client_addresses
@@ -260,9 +260,9 @@ def test_acts_are_on_record_with_who_did_them(tmp_path: Path) -> None:
             await admin.remove_member("n4")
             await admin.remove_member(leader.name)
 
-            acts = await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))
+            events = await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))
 
-            assert [act.reference for act in acts.items] == [
+            assert [event.reference for event in events.items] == [
                 "carl freeze a",
                 "carl unfreeze a",
                 "operator add_access shop payer",

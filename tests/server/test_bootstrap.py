@@ -1,4 +1,4 @@
-"""Nobody founds a second ledger beside the books: real nodes whose disks are lost, replaced or not mounted."""
+"""Nobody bootstraps a second ledger beside the first: real nodes whose disks are lost, replaced or not mounted."""
 
 import asyncio
 import shutil
@@ -69,7 +69,7 @@ def test_volumes_that_are_mounted_too_late_found_no_second_ledger(run_cluster: R
 
 
 @pytest.mark.parametrize("are_replaced", [True, False])
-def test_founders_with_empty_disks_found_nothing_beside_later_members_with_the_books(
+def test_founders_with_empty_disks_bootstrap_nothing_beside_later_members_with_the_ledger(
     run_cluster: RunCluster, are_replaced: bool
 ) -> None:
     """are_replaced: n2 and n3 were removed, run with empty disks, and n1 loses its own. Else all three lose theirs."""
@@ -95,7 +95,7 @@ def test_founders_with_empty_disks_found_nothing_beside_later_members_with_the_b
 
             await until(lambda: cluster.nodes["n1"].raft.bootstrap_id == cluster.nodes["n4"].raft.bootstrap_id)
             with pytest.raises(MembershipError, match="not bootstrapped again"):
-                cluster.try_found()
+                cluster.try_bootstrap()
             if are_replaced:  # One disk of three: n1 is filled, and the cluster goes on.
                 await until(lambda: cluster.nodes["n1"].raft.is_voter)
                 assert (await client.create_transfer(SALARY)).result is CreateTransferResult.EXISTS

@@ -99,7 +99,7 @@ def test_a_role_of_a_later_release_only_watches() -> None:
     assert known_client("carol", "").operations == LOCAL.operations
 
 
-def test_a_question_that_waited_while_access_was_taken_back_is_refused(
+def test_a_query_that_waited_while_access_was_revoked_is_refused(
     run_cluster: Callable[..., AbstractAsyncContextManager[Cluster]],
 ) -> None:
     async def scenario() -> None:
@@ -133,7 +133,7 @@ def test_a_call_is_of_whoever_made_it_though_another_logs_in_on_its_connection()
     assert call.caller.name == "ann"
 
 
-def test_long_questions_wait_within_a_budget_and_short_ones_still_get_in(
+def test_long_queries_wait_within_a_budget_and_short_ones_still_get_in(
     run_cluster: Callable[..., AbstractAsyncContextManager[Cluster]],
 ) -> None:
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""Nodes whose books change by themselves: they are noticed, stop, and are not believed again."""
+"""Nodes whose ledgers change by themselves: they are noticed, stop, and are not believed again."""
 
 import shutil
 from collections.abc import Callable
@@ -22,7 +22,7 @@ async def flip_balance(node: Node) -> None:
 
 
 async def pay_until(client: AsyncClient, condition: Callable[[], object]) -> None:
-    """Books are compared behind the first payment of each second."""
+    """Ledgers are compared behind the first payment of each second."""
     number = 0
     while not condition():
         number += 1
@@ -56,8 +56,8 @@ def test_a_node_with_a_flipped_balance_stops_and_does_not_start_again(run_cluste
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("remedy", ["start the one that is away", "give it an empty disk", "restart the wrong one"])
-def test_where_two_differ_and_the_third_is_away_nothing_is_paid(run_cluster: RunCluster, remedy: str) -> None:
+@pytest.mark.parametrize("fix", ["start the one that is away", "give it an empty disk", "restart the wrong one"])
+def test_where_two_differ_and_the_third_is_away_nothing_is_paid(run_cluster: RunCluster, fix: str) -> None:
     async def scenario() -> None:
         async with run_cluster() as cluster:
             addresses = [node.client for node in cluster.config.nodes.values()]
@@ -75,11 +75,11 @@ def test_where_two_differ_and_the_third_is_away_nothing_is_paid(run_cluster: Run
 
                 assert f"the ledgers of {', '.join(sorted([leader.name, wrong.name]))} differ" in leader.raft.waits_for
 
-                if remedy == "restart the wrong one":
+                if fix == "restart the wrong one":
                     await cluster.close_node(wrong)
                     await cluster.start(wrong.name)
                 else:
-                    if remedy == "give it an empty disk":
+                    if fix == "give it an empty disk":
                         shutil.rmtree(away.node_config.data)
                     await cluster.start(away.name)
                     await until(wrong.raft.failure.done)

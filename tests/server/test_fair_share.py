@@ -93,7 +93,7 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
 
 def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
     async def scenario():
-        questions, done, running, most = QueryScheduler("n1", lambda _, then: then()), [], set(), 0
+        queries, done, running, most = QueryScheduler("n1", lambda _, then: then()), [], set(), 0
 
         def steps(call):
             nonlocal most
@@ -104,7 +104,7 @@ def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
             done.append(call.caller.name)
 
         for caller in [GREEDY] * 50 + [MODEST]:
-            questions.add(call := RpcCall(Collected(caller), 0), steps(call), is_heavy=True)
+            queries.add(call := RpcCall(Collected(caller), 0), steps(call), is_heavy=True)
 
         await until(lambda: len(done) == 51)
         assert (done[0], most) == ("modest", HEAVY_MAX + 1)

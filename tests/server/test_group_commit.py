@@ -198,7 +198,7 @@ def test_events_may_come_as_a_plain_array_of_any_msgpack_client(run_cluster: Run
     run_scenario(scenario)
 
 
-def test_an_operators_act_is_logged_and_answered_with_one_number(run_cluster: RunCluster) -> None:
+def test_an_operators_action_is_logged_and_answered_with_one_number(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster() as cluster:
             client = await cluster.client(await cluster.leader())
@@ -264,7 +264,7 @@ def test_a_follower_sends_writers_to_the_leaders_client_address(run_cluster: Run
     run_scenario(scenario)
 
 
-def test_a_node_of_a_cluster_that_was_not_founded_says_how_to_found_it(run_cluster: RunCluster) -> None:
+def test_a_node_of_a_cluster_that_was_not_bootstrapped_says_how_to_bootstrap_it(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(start=False) as cluster:
             await cluster.start("n1")

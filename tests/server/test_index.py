@@ -10,7 +10,7 @@ from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger import CreateTransferResult, Transfer
 from tests.server.cluster import run_scenario, until
-from tests.server.test_scrubbing import BUSY, IDLE, RunCluster, begin, bytes_of, flip, mended
+from tests.server.test_scrubbing import BUSY, IDLE, RunCluster, begin, bytes_of, flip, repaired
 from tests.server.test_sealing import pay, results_of, sealed
 
 SETTINGS = IDLE + "[history]\ncache_bytes_max = 4096\n"
@@ -63,7 +63,7 @@ def test_an_id_is_refused_while_its_run_is_corrupt_and_the_run_is_rebuilt(run_cl
 
             assert await results_of(client, AGAIN) == [CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT]
 
-            await mended(node)
+            await repaired(node)
             assert bytes_of(node, run.name) == before
 
     run_scenario(scenario)
@@ -117,7 +117,7 @@ def test_a_node_builds_its_index_by_account_and_repairs_it(run_cluster, monkeypa
                 page = await client.call("account_transfers", {"account_id": "alice", "limit": 3})
                 assert [one["id"] for one in page["items"]] == ["t0", "t1", "t2"]
 
-            await mended(node)
+            await repaired(node)
             assert bytes_of(node, run.name) == before
 
     run_scenario(scenario)

@@ -107,7 +107,7 @@ def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_read
         config = make_config()
         for is_mistaken in (False, True):
             standby = StandbyConfig((tmp_path / "elsewhere").as_uri(), None) if is_mistaken else None
-            cluster = Cluster(replace(config, standby=standby), is_founded=is_mistaken)
+            cluster = Cluster(replace(config, standby=standby), is_bootstrapped=is_mistaken)
             try:
                 await cluster.start()
                 leader = await cluster.leader()

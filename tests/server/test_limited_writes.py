@@ -304,8 +304,8 @@ def test_results_tell_nothing_of_other_accounts_and_their_transfers(tmp_path: Pa
             assert await results(admin, pay("ice", 1)) == [R.CREDIT_ACCOUNT_FROZEN]
 
             async with await ledger.limited("r", "r") as short:
-                act = (await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))).items[0]
-                assert await short.lookup_transfers([act.id]) == [None]
+                event = (await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))).items[0]
+                assert await short.lookup_transfers([event.id]) == [None]
                 assert (await short.list_accounts(AccountsQuery("r"))).items == []
                 with pytest.raises(Rejected, match="uses 'raftpay acts'"):
                     await short.account_transfers(AccountQuery(AUDIT_ACCOUNT))

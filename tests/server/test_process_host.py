@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("processes")
 
 @pytest.fixture
 def config(tmp_path: Path) -> ClusterConfig:
-    (tmp_path / "cluster.toml").write_text(cluster_text(free_ports(6)))
+    (tmp_path / "cluster.toml").write_text(cluster_text())
     return load(tmp_path / "cluster.toml")
 
 

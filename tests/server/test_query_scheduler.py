@@ -14,11 +14,11 @@ from tests.server.cluster import run_scenario, until
 from tests.server.test_calls import Collected
 
 
-def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
-    """And not for the hundred questions, of a thousand steps each, that one of them has asked before."""
+def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
+    """And not for the hundred queries, of a thousand steps each, that one of them has asked before."""
 
     async def scenario() -> None:
-        questions = QueryScheduler("n1", lambda job, then: then())
+        queries = QueryScheduler("n1", lambda job, then: then())
         greedy, modest = Collected(), Collected()
         steps_done = steps_before_modest = 0
 
@@ -37,22 +37,22 @@ def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
 
         for number in range(100):
             call = RpcCall(greedy, number)
-            questions.add(call, long(call))
+            queries.add(call, long(call))
         call = RpcCall(modest, 0)
-        questions.add(call, short(call))
+        queries.add(call, short(call))
         await until(lambda: modest.responses)
 
         assert steps_before_modest == 1
         await until(lambda: len(greedy.responses) == 100)
-        assert questions.count == 0
+        assert queries.count == 0
 
     run_scenario(scenario)
 
 
-def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
+def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
     async def scenario() -> None:
         jobs = []
-        questions = QueryScheduler("n1", lambda job, then: jobs.append((job, then)))
+        queries = QueryScheduler("n1", lambda job, then: jobs.append((job, then)))
         reader, other = Collected(), Collected()
 
         def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
@@ -60,7 +60,7 @@ def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -
 
         for number, connection in enumerate((reader, reader, other)):
             call = RpcCall(connection, number)
-            questions.add(call, answer(call, is_cold=number == 0))
+            queries.add(call, answer(call, is_cold=number == 0))
         await until(lambda: other.responses)
         assert not reader.responses
 
@@ -74,9 +74,9 @@ def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -
     run_scenario(scenario)
 
 
-def test_a_question_that_raises_is_the_only_one_refused() -> None:
+def test_a_query_that_raises_is_the_only_one_refused() -> None:
     async def scenario() -> None:
-        questions = QueryScheduler("n1", lambda job, then: then())
+        queries = QueryScheduler("n1", lambda job, then: then())
         client = Collected()
 
         def answer(call: Call, reply: int) -> Iterator[None]:
@@ -87,7 +87,7 @@ def test_a_question_that_raises_is_the_only_one_refused() -> None:
 
         for number, reply in ((1, 10), (2, 9)):
             call = RpcCall(client, number)
-            questions.add(call, answer(call, reply))
+            queries.add(call, answer(call, reply))
         await until(lambda: len(client.responses) == 2)
 
         refused, answered = client.messages()

@@ -179,7 +179,7 @@ def test_no_slice_of_a_request_is_more_work_than_a_full_batch(
     assert reads == 0
 
 
-QUESTIONS: dict[str, Callable[[Ledger], Slices[object]]] = {
+QUERIES: dict[str, Callable[[Ledger], Slices[object]]] = {
     "lookup_transfers": lambda ledger: ledger.queries.lookup_transfers([f"order-{number}" for number in range(2100)]),
     "query_transfers": lambda ledger: ledger.queries.query_transfers(TransferQuery(code=3, limit=1000)),
     "the newest first": lambda ledger: ledger.queries.query_transfers(TransferQuery(limit=1900, newest_first=True)),
@@ -188,12 +188,12 @@ QUESTIONS: dict[str, Callable[[Ledger], Slices[object]]] = {
 }
 
 
-@pytest.mark.parametrize("name", QUESTIONS)
+@pytest.mark.parametrize("name", QUERIES)
 def test_an_answer_is_the_same_when_rows_leave_the_memory_between_its_slices(name: str) -> None:
     """Some are read before they leave, some after, and none is passed over or shown twice."""
     fixture = LedgerFixture(made=2000, dropped=5)
-    expected = run_slices(QUESTIONS[name](fixture.ledger))
-    slices = QUESTIONS[name](fixture.ledger)
+    expected = run_slices(QUERIES[name](fixture.ledger))
+    slices = QUERIES[name](fixture.ledger)
     dropped, answer = 5, None
 
     while answer is None:

@@ -1,4 +1,4 @@
-"""Questions: what they see, how they are refused, and that readers share one round."""
+"""Queries: what they see, how they are refused, and that readers share one round."""
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
@@ -23,7 +23,7 @@ async def with_three_payments(client: Client) -> list[int]:
     return [first, first + 1, first + 2]
 
 
-def test_every_question_is_answered_from_the_books(run_cluster: RunCluster) -> None:
+def test_every_query_is_answered_from_the_ledger(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster() as cluster:
             leader = await cluster.leader()
@@ -73,7 +73,7 @@ def test_a_trial_balance_past_64_bits_is_answered_like_any_other(run_cluster: Ru
     run_scenario(scenario)
 
 
-BAD_QUESTIONS = [
+BAD_QUERIES = [
     ("lookup_accounts", (), "params: expected array of at least length 1, found 0"),
     ("lookup_accounts", (["a", 7],), "ids[1]: expected str, found int"),
     ("lookup_accounts", (["a"] * 8191,), "ids: expected array of length <= 8190"),
@@ -93,8 +93,8 @@ BAD_QUESTIONS = [
 ]
 
 
-@pytest.mark.parametrize(("method", "params", "expected"), BAD_QUESTIONS)
-def test_a_malformed_question_is_refused_with_its_field(
+@pytest.mark.parametrize(("method", "params", "expected"), BAD_QUERIES)
+def test_a_malformed_query_is_refused_with_its_field(
     run_cluster: RunCluster, method: str, params: tuple[object, ...], expected: str
 ) -> None:
     async def scenario() -> None:
@@ -133,7 +133,7 @@ def test_an_answer_over_the_limit_is_refused_with_what_to_do(run_cluster: RunClu
     run_scenario(scenario)
 
 
-def test_a_follower_answers_local_questions_from_what_it_has(run_cluster: RunCluster) -> None:
+def test_a_follower_answers_local_queries_from_what_it_has(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster() as cluster:
             leader = await cluster.leader()
@@ -150,7 +150,7 @@ def test_a_follower_answers_local_questions_from_what_it_has(run_cluster: RunClu
     run_scenario(scenario)
 
 
-def test_a_follower_answers_no_linearizable_question_without_a_leader(run_cluster: RunCluster) -> None:
+def test_a_follower_answers_no_linearizable_query_without_a_leader(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(start=False) as cluster:
             await cluster.start("n1")
@@ -165,7 +165,7 @@ def test_a_follower_answers_no_linearizable_question_without_a_leader(run_cluste
 
 
 @pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_a_question_sees_every_write_that_was_answered_before(run_cluster: RunCluster, asked: str) -> None:
+def test_a_query_sees_every_write_that_was_answered_before(run_cluster: RunCluster, asked: str) -> None:
     async def scenario() -> None:
         async with run_cluster() as cluster:
             leader = await cluster.leader()
@@ -217,7 +217,7 @@ def test_a_follower_asks_its_leader_only_if_its_state_may_be_older_than_allowed(
     run_scenario(scenario)
 
 
-def test_a_leader_without_a_majority_answers_no_linearizable_question(run_cluster: RunCluster) -> None:
+def test_a_leader_without_a_majority_answers_no_linearizable_query(run_cluster: RunCluster) -> None:
     settings = "[raft]\nelection_timeout_min_s = 1.0\nelection_timeout_max_s = 1.5\n[limits]\nrequest_timeout_s = 0.2\n"
 
     async def scenario() -> None:
@@ -298,7 +298,7 @@ def test_status_tells_what_a_node_has_used(run_cluster: RunCluster) -> None:
     run_scenario(scenario)
 
 
-def test_a_question_that_fails_is_refused_alone(run_cluster: RunCluster) -> None:
+def test_a_query_that_fails_is_refused_alone(run_cluster: RunCluster) -> None:
     """The history on the disk is damaged, and cannot be made again from anything here."""
 
     async def scenario() -> None:

@@ -17,7 +17,6 @@ from raftpay.failover import takeover
 from raftpay.failover.restore import restore
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.local.ports import free_ports
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, cluster_text, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
@@ -35,11 +34,11 @@ def restored(
     target: Path, path: Path, settings: str = STEADY, bootstrap: int | None = None, *, is_copy: bool = False
 ) -> Cluster:
     """A cluster in that folder, not started yet, with everything that was backed up."""
-    config = parse(cluster_text(free_ports(6), settings), path / "cluster.toml")
+    config = parse(cluster_text(settings), path / "cluster.toml")
     backups = BackupRepository(FolderStore(target))
     history = backups.history(config.cluster_id, bootstrap)
     restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
-    return Cluster(config, is_founded=True)
+    return Cluster(config, is_bootstrapped=True)
 
 
 @asynccontextmanager
@@ -51,7 +50,7 @@ async def running(cluster: Cluster, **options: object) -> AsyncIterator[Cluster]
         await cluster.close()
 
 
-def test_restored_books_are_closed_until_somebody_opens_them(
+def test_a_restored_ledger_is_closed_until_somebody_opens_it(
     run_cluster: RunCluster, target: Path, tmp_path: Path
 ) -> None:
     hold = Transfer("hold", "alice", "bob", 5, flags=TransferFlag.PENDING, timeout_s=60)
@@ -100,7 +99,7 @@ def test_restored_books_are_closed_until_somebody_opens_them(
             (record,) = (await client.call("account_transfers", {"account_id": "raftpay acts"}))["items"]
             assert record["reference"] == "a program on this machine open epoch 2"
 
-            # Who knows the books of before may know payments that these lack. The cursor is theirs, too.
+            # Who knows the old ledger may know payments that this one lacks. The cursor is theirs, too.
             lineage = (await client.call("greet", None))["lineage"]
             assert (await client.call("greet", 0))["lineage"] == lineage != 0
             code, message = await client.refusal_of(client.send_transfers(Transfer("t2", "alice", "bob", 1)))
@@ -113,7 +112,7 @@ def test_restored_books_are_closed_until_somebody_opens_them(
             following = await client.call("account_transfers", {"account_id": "alice", "cursor": page["cursor"]})
             assert [record["id"] for record in page["items"] + following["items"]] == ["hold", "t", "t2"]
 
-            # A node with an empty disk does not know these books until it has them.
+            # A node with an empty disk does not know this ledger until it has received it.
             lost, *_ = await new.followers()
             await new.close_node(lost)
             shutil.rmtree(lost.node_config.data)
@@ -244,7 +243,7 @@ def test_a_copy_leaves_the_original_alone_whatever_its_file_says(
     run_scenario(scenario)
 
 
-def test_a_node_without_a_leader_does_not_speak_for_the_books(run_cluster: RunCluster) -> None:
+def test_a_node_without_a_leader_does_not_speak_for_the_ledger(run_cluster: RunCluster) -> None:
     """It may be what is left of a cluster that was replaced."""
 
     async def scenario() -> None:

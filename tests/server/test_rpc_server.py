@@ -214,10 +214,10 @@ def test_requests_over_the_limit_in_flight_wait_and_all_are_answered(run_cluster
 
 
 IDS = [f"account-{i}" for i in range(1000)]
-# Answers of 200 kB each: to a question of 13 kB, and to one of 60 bytes, of which one read brings thousands.
+# Answers of 200 kB each: to a query of 13 kB, and to one of 60 bytes, of which one read brings thousands.
 LARGE_ANSWERS = {
-    "long_questions": encode_request(1, "lookup_accounts", (IDS, "local")),
-    "short_questions": encode_request(1, "list_accounts", ({"limit": 1000}, "local")),
+    "long_queries": encode_request(1, "lookup_accounts", (IDS, "local")),
+    "short_queries": encode_request(1, "list_accounts", ({"limit": 1000}, "local")),
 }
 
 
@@ -246,7 +246,7 @@ def test_a_client_that_does_not_read_is_not_read_from_and_others_are_served(run_
     run_scenario(scenario)
 
 
-def test_questions_in_flight_are_refused_once_too_many_answers_wait(run_cluster: RunCluster) -> None:
+def test_queries_in_flight_are_refused_once_too_many_answers_wait(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster("[limits]\nmessage_bytes_max = 1048576\n") as cluster:
             leader = await cluster.leader()
@@ -272,7 +272,7 @@ def test_questions_in_flight_are_refused_once_too_many_answers_wait(run_cluster:
     run_scenario(scenario)
 
 
-def test_quick_questions_of_one_client_are_answered_in_turns(run_cluster: RunCluster) -> None:
+def test_quick_queries_of_one_client_are_answered_in_turns(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster("[limits]\nrequests_in_flight_max = 4\n", start=False) as cluster:
             await cluster.start("n1")

@@ -100,7 +100,7 @@ def test_a_segment_that_changes_under_the_scrub_is_not_called_damaged(
     asyncio.run(scenario())
 
 
-def test_what_was_cut_while_it_was_mended_is_left_alone() -> None:
+def test_what_was_cut_while_it_was_repaired_is_left_alone() -> None:
     async def scenario() -> None:
         desk = Desk(-1, compact)
         number = desk.journal.segment_numbers[2]

@@ -54,7 +54,7 @@ async def passes(node: Node, count: int = 2) -> None:
     await until(lambda: node.replica.scrubber.report.passes >= wanted)
 
 
-async def mended(node: Node, count: int = 1) -> None:
+async def repaired(node: Node, count: int = 1) -> None:
     """At least so many files, each as often as it was found."""
     await until(lambda: node.replica.scrubber.report.repaired >= count and not node.replica.scrubber.damaged)
     assert node.replica.scrubber.report.found == node.replica.scrubber.report.repaired
@@ -99,7 +99,7 @@ def test_an_entry_that_rots_is_written_again_from_memory(run_cluster: RunCluster
 
                 flip(node, name, offset)
                 flip(node, name, place_of(node, 6)[1])
-                await mended(node)
+                await repaired(node)
 
                 assert [node.replica.journal.is_intact(index) for index in (5, 6)] == [True, True]
                 assert node.replica.journal.entry(5) == before
@@ -123,7 +123,7 @@ def test_an_entry_that_is_in_memory_no_more_is_fetched_from_a_peer(run_cluster: 
 
             flip(back, name, offset)
             flip(back, name, 30)  # The header of the segment.
-            await mended(back)
+            await repaired(back)
             await cluster.close_node(back)
 
             assert len(bytes_of(back, name)) == len(before)
@@ -153,7 +153,7 @@ def test_a_peer_with_the_same_damage_gives_nothing_and_the_next_one_is_asked(run
             for node in backs:
                 flip(node, *place_of(node, 4))
             for node in backs:
-                await mended(node)
+                await repaired(node)
 
             leader = await cluster.leader()
             assert [node.replica.journal.entry(4) for node in backs] == [leader.replica.journal.entry(4)] * 2
@@ -218,7 +218,7 @@ def test_a_damaged_snapshot_is_made_anew(run_cluster: RunCluster) -> None:
                 assert newest is not None
 
                 flip(node, newest.name, newest.size_bytes // 2)
-                await mended(node)
+                await repaired(node)
 
                 made = node.replica.snapshots.newest
                 assert made is not None
@@ -242,7 +242,7 @@ def test_a_damaged_segment_of_history_is_fetched_from_a_peer(run_cluster: RunClu
                 before = bytes_of(node, file.name)
 
                 flip(node, file.name, place)
-                await mended(node)
+                await repaired(node)
 
                 assert bytes_of(node, file.name) == before
                 found = check_archive(node.replica.archive.disk, cluster.config.cluster_id, node.replica.archive.store)
@@ -270,7 +270,7 @@ def test_a_peer_whose_copy_is_damaged_too_is_passed_over(run_cluster: RunCluster
             scrubber._config = type(scrubber._config)(interval_s=0.05, rate_bytes_max=1 << 30)
             nodes[0].replica.background.rate_bytes_s = 1 << 30
             scrubber.start()
-            await mended(nodes[0])
+            await repaired(nodes[0])
 
             assert bytes_of(nodes[0], file.name) == before
 
@@ -287,7 +287,7 @@ def test_a_file_of_history_that_is_gone_comes_back(run_cluster: RunCluster) -> N
             before = bytes_of(node, file.name)
 
             node.replica.archive.disk.remove(file.name)
-            await mended(node)
+            await repaired(node)
 
             assert bytes_of(node, file.name) == before
 
@@ -310,7 +310,7 @@ def test_rows_that_another_release_has_packed_otherwise_are_taken(run_cluster: R
                     (other.node_config.data / name).write_bytes(data)
 
             flip(node, name, 50)
-            await mended(node)
+            await repaired(node)
 
             assert bytes_of(node, name) == data
             assert next(file for file in node.replica.archive.files if file.name == name).size_bytes == len(data)
@@ -335,7 +335,7 @@ def test_what_is_derived_is_made_again(run_cluster: RunCluster) -> None:
 
             for count, name in enumerate(names, start=1):
                 flip(node, name, 5000 % len(before[count - 1]))
-                await mended(node, count)
+                await repaired(node, count)
 
             assert [bytes_of(node, name) for name in names] == before
             assert len(await statement(client)) == 400
@@ -343,7 +343,7 @@ def test_what_is_derived_is_made_again(run_cluster: RunCluster) -> None:
     run_scenario(scenario)
 
 
-def test_a_lookup_file_that_is_mended_for_a_question_is_counted_and_logged(
+def test_a_lookup_file_that_is_repaired_for_a_query_is_counted_and_logged(
     run_cluster: RunCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:

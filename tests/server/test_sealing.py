@@ -176,7 +176,7 @@ def test_ids_of_all_the_past_are_refused_in_the_middle_of_a_load(run_cluster: Ru
     run_scenario(scenario)
 
 
-def test_the_disks_of_running_nodes_give_the_books_that_they_have(run_cluster: RunCluster) -> None:
+def test_the_disks_of_running_nodes_give_the_ledger_that_they_have(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(STEADY, start=False) as cluster:
             await cluster.start(sizes=SIZES)

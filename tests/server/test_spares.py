@@ -63,9 +63,9 @@ def test_two_of_three_voters_are_destroyed_in_turn_and_nothing_is_lost(tmp_path)
                 await client.create_transfers([Transfer("t2", "a", "b", 2)])
 
                 assert [one.amount for one in await client.lookup_transfers(["t1", "t2"])] == [1, 2]
-                acts = [one.reference async for one in client.iter_account_transfers(AccountQuery(AUDIT_ACCOUNT))]
-                assert acts[2].startswith("(automatic) promote_spare n4: n1 silent for ")
-                assert acts[3:] == ["(automatic) demote n1: n4 votes in its place"]
+                events = [one.reference async for one in client.iter_account_transfers(AccountQuery(AUDIT_ACCOUNT))]
+                assert events[2].startswith("(automatic) promote_spare n4: n1 silent for ")
+                assert events[3:] == ["(automatic) demote n1: n4 votes in its place"]
 
                 # It returns with an empty disk, and is the next spare.
                 await cluster.start("n1")
@@ -91,7 +91,7 @@ def test_a_standby_replaces_a_voter_after_the_pause_and_logs_it_once_promoted(ru
             backups, index = BackupRepository(FolderStore(target)), (await first.leader()).raft.applied_index
             await until(lambda: backups.states() and backups.history("test").end >= index)
             restore(backups, backups.history("test").recipe(index), config, time.time_ns(), sizes=WindowSizes())
-            async with running(Cluster(config, is_founded=True)) as standby:
+            async with running(Cluster(config, is_bootstrapped=True)) as standby:
                 await destroy(standby, "n1")
                 await until(lambda: any("maintenance" in node.raft.spares.outlook for node in standby.nodes.values()))
                 await command(first, "maintenance", "--end")

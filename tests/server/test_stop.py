@@ -18,7 +18,6 @@ from raftpay.admin.probe import probe
 from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError, FormatVersionError, RaftError, StorageError
 from raftpay.ledger import CreateTransferResult, Transfer
-from raftpay.local.ports import free_ports
 from tests.server.cluster import Cluster, cluster_text, run_scenario, until
 
 pytestmark = pytest.mark.usefixtures("processes")
@@ -152,7 +151,7 @@ def test_a_node_of_another_cluster_does_not_open_the_data_directory(make_config:
             cluster = Cluster(make_config())
             await cluster.start("n1")
             await cluster.close()
-            text = cluster_text(free_ports(6)).replace('id = "test"', 'id = "other"')
+            text = cluster_text(cluster_id="other")
             (tmp_path / "other.toml").write_text(text)
 
             with pytest.raises(StorageError, match=r"other.*test|test.*other"):
@@ -216,7 +215,7 @@ def node_process(path: Path, name: str) -> Iterator["subprocess.Popen[str]"]:
 @pytest.fixture
 def cluster_file(tmp_path: Path) -> Path:
     path = tmp_path / "cluster.toml"
-    path.write_text(cluster_text(free_ports(6)))
+    path.write_text(cluster_text())
     return path
 
 
@@ -233,7 +232,7 @@ def test_a_signal_stops_a_node_in_good_order(cluster_file: Path, number: signal.
 
 
 def leader_of(config: ClusterConfig) -> str:
-    """The node that serves, once the cluster is founded and there is one."""
+    """The node that serves, once the cluster is bootstrapped and there is one."""
     bootstrap_cluster(config, deadline_s=20, settled_s=0)
     give_up = time.monotonic() + 20
     while time.monotonic() < give_up:

@@ -10,7 +10,9 @@ from raftpay.server.node import Node
 from tests.server.cluster import backup_to, run_scenario
 
 
-def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_for_good(make_config, monkeypatch) -> None:
+def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_permanently(
+    make_config, monkeypatch
+) -> None:
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", "true")
 
     with pytest.raises(ConfigError, match=r"RAFTPAY_HOLD_UPGRADE: found 'true', expected 0\.3\.0"):

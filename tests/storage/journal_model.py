@@ -1,6 +1,6 @@
-"""The naive twin of the journal, and a bench that drives both with the same calls and compares them after each.
+"""The naive model of the journal, and a bench that drives both with the same calls and compares them after each.
 
-The twin is a dict of entries and three numbers. After a power loss it does not say what must be there but what may be:
+The model is a dict of entries and three numbers. After a power loss it does not say what must be there but what may be:
 all that was synced, then any prefix of what was written since; an interrupted cut or compaction happened wholly or not
 at all.
 """
@@ -28,7 +28,7 @@ def payload_of(index: int, size: int, kind: int) -> bytes:
 
 
 @dataclass
-class Twin:
+class JournalModel:
     entries: dict[int, tuple[int, bytes]] = field(default_factory=dict)
     first: int = 1
     last: int = 0
@@ -57,12 +57,12 @@ class Twin:
 
 
 class Bench:
-    """disk, journal, twin; `job` with the index that its completion must give."""
+    """disk, journal, model; `job` with the index that its completion must give."""
 
     def __init__(self, disk: Disk, options: JournalOptions = TINY) -> None:
         self.disk = disk
         self.options = options
-        self.twin = Twin()
+        self.model = JournalModel()
         self.job: SyncJob | None = None
         self.job_index = 0
         self.pending: tuple[str, int] = ("", 0)  # the call that may be interrupted
@@ -70,26 +70,26 @@ class Bench:
         self.journal = Journal.open(disk, options)
 
     def append(self, size: int, kind: int = 0, *, term_step: int = 0) -> None:
-        twin = self.twin
-        index, term = twin.last + 1, twin.term_at(twin.last) + term_step
+        model = self.model
+        index, term = model.last + 1, model.term_at(model.last) + term_step
         payload = payload_of(index, size, kind)
         self.pending, self.pending_entry = ("append", index), (term, payload)
         self.journal.append(index, term, payload)
-        twin.entries[index] = (term, payload)
-        twin.last = index
+        model.entries[index] = (term, payload)
+        model.last = index
         self.done()
 
     def sync(self) -> None:
         self.pending = ("sync", 0)
-        assert self.journal.sync() == self.twin.last
-        self.twin.synced = self.twin.last
+        assert self.journal.sync() == self.model.last
+        self.model.synced = self.model.last
         self.done()
 
     def begin_sync(self) -> None:
         if self.job is None:
             self.job = self.journal.begin_sync()
-            assert (self.job is None) == (self.twin.synced == self.twin.last)
-            self.job_index = self.twin.last
+            assert (self.job is None) == (self.model.synced == self.model.last)
+            self.job_index = self.model.last
 
     def run_sync(self) -> None:
         if self.job is not None and not self.job.is_done:
@@ -100,29 +100,29 @@ class Bench:
             self.pending = ("sync", 0)
             synced = self.journal.complete_sync(self.job)
             self.job = None
-            self.twin.synced = max(self.twin.synced, self.job_index)
-            assert synced == self.twin.synced
+            self.model.synced = max(self.model.synced, self.job_index)
+            assert synced == self.model.synced
             self.done()
 
     def truncate(self, index: int) -> None:
         self.pending = ("truncate", index)
         self.journal.truncate_from(index)
-        self.twin.cut(index)
-        self.job_index = min(self.job_index, self.twin.last)
+        self.model.cut(index)
+        self.job_index = min(self.job_index, self.model.last)
         self.done()
 
     def compact(self, index: int) -> None:
         self.pending = ("compact", index)
         self.journal.compact_to(index)
         first = self.journal.first_index
-        assert self.twin.first <= first <= max(self.twin.first, index + 1)
-        self.twin.drop_before(first)
+        assert self.model.first <= first <= max(self.model.first, index + 1)
+        self.model.drop_before(first)
         self.done()
 
     def reset(self, index: int, term: int) -> None:
         self.pending, self.pending_entry = ("reset", index), (term, b"")
         self.journal.reset(index, term)
-        self.twin.begin_after(index, term)
+        self.model.begin_after(index, term)
         self.job_index = min(self.job_index, index)
         self.done()
 
@@ -131,25 +131,25 @@ class Bench:
         self.check_equal()
 
     def check_equal(self) -> None:
-        journal, twin = self.journal, self.twin
+        journal, model = self.journal, self.model
         found = (journal.first_index, journal.last_index, journal.synced_index, journal.last_term)
-        assert found == (twin.first, twin.last, twin.synced, twin.term_at(twin.last))
+        assert found == (model.first, model.last, model.synced, model.term_at(model.last))
 
     def check_content(self) -> None:
         """Every entry, one by one and all together."""
-        journal, twin = self.journal, self.twin
-        expected = [Entry(index, *twin.entries[index]) for index in range(twin.first, twin.last + 1)]
-        assert [journal.entry(index) for index in range(twin.first, twin.last + 1)] == expected
-        assert journal.term_at(twin.first - 1) == twin.before_first_term
+        journal, model = self.journal, self.model
+        expected = [Entry(index, *model.entries[index]) for index in range(model.first, model.last + 1)]
+        assert [journal.entry(index) for index in range(model.first, model.last + 1)] == expected
+        assert journal.term_at(model.first - 1) == model.before_first_term
         if expected:
-            assert journal.entries(twin.first, twin.last, bytes_max=1 << 40) == expected
+            assert journal.entries(model.first, model.last, bytes_max=1 << 40) == expected
 
     def reopen(self) -> None:
         """Close in good order: what is written is there afterwards, and synced."""
         self.journal.close()
         self.job = None
         self.journal = Journal.open(self.disk, self.options)
-        self.twin.synced = self.twin.last
+        self.model.synced = self.model.last
         assert self.journal.recovery.torn_file == ""
         self.check_equal()
         self.check_content()
@@ -170,24 +170,24 @@ class Bench:
         self.check_content()
 
     def _accept(self) -> None:
-        """Check what may have survived, and take it over into the twin."""
+        """Check what may have survived, and take it over into the model."""
         call, index = self.pending
-        twin, journal = self.twin, self.journal
+        model, journal = self.model, self.journal
         if call == "append":
-            twin.entries[index] = self.pending_entry
-            twin.last = index
+            model.entries[index] = self.pending_entry
+            model.last = index
         survived = journal.last_index
         begun = (journal.first_index, survived, journal.last_term)
         # The term tells it from an earlier reset to the same index.
         if call == "reset" and begun == (index + 1, index, self.pending_entry[0]):
-            twin.begin_after(index, self.pending_entry[0])
+            model.begin_after(index, self.pending_entry[0])
         if call == "truncate" and survived < index:
-            assert min(twin.synced, index - 1) <= survived
+            assert min(model.synced, index - 1) <= survived
         else:
-            assert twin.synced <= survived <= twin.last
-        twin.cut(survived + 1)
-        twin.synced = survived
+            assert model.synced <= survived <= model.last
+        model.cut(survived + 1)
+        model.synced = survived
         if call == "compact":
-            assert twin.first <= journal.first_index <= max(twin.first, index + 1)
-            twin.drop_before(journal.first_index)
+            assert model.first <= journal.first_index <= max(model.first, index + 1)
+            model.drop_before(journal.first_index)
         self.pending = ("", 0)

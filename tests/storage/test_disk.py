@@ -366,7 +366,7 @@ def test_a_write_gone_astray_damages_where_it_was_to_go_and_where_it_went() -> N
     assert disk.damaged() == {"a"}
 
 
-def test_a_power_loss_takes_back_that_a_sector_was_written_again() -> None:
+def test_a_power_loss_rolls_back_the_rewrite_of_a_sector() -> None:
     outcomes = set()
     for seed in range(20):
         disk = SimDisk(seed)

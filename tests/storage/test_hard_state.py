@@ -174,7 +174,7 @@ def test_without_room_nothing_changes_and_it_may_be_tried_again() -> None:
     assert opened(disk).voted_for == "n2"
 
 
-def test_after_a_failed_fsync_it_refuses_for_good() -> None:
+def test_after_a_failed_fsync_it_refuses_permanently() -> None:
     disk = SimDisk()
     state = opened(disk)
     disk.interrupt(2, StorageError("syncing: Input/output error"))

@@ -32,16 +32,16 @@ STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[Health
 def do(bench: Bench, step: tuple[str, int, int]) -> None:
     """One call; numbers are folded into what is allowed."""
     name, number, kind = step
-    twin = bench.twin
+    model = bench.model
     if name == "append":
         bench.append(number, kind, term_step=kind % 2)
     elif name == "truncate":
         # Few from the end more often than many.
-        bench.truncate(max(twin.first, twin.last + 1 - number % 12))
+        bench.truncate(max(model.first, model.last + 1 - number % 12))
     elif name == "compact":
-        bench.compact(twin.first - 1 + number % (twin.last - twin.first + 2))
+        bench.compact(model.first - 1 + number % (model.last - model.first + 2))
     elif name == "reset":
-        bench.reset(max(1, twin.last - 3 + number % 9), twin.term_at(twin.last) + number % 2)
+        bench.reset(max(1, model.last - 3 + number % 9), model.term_at(model.last) + number % 2)
     else:
         calls: dict[str, Callable[[], None]] = {
             "sync": bench.sync,
@@ -74,7 +74,7 @@ def test_what_was_synced_survives_any_power_loss_and_the_rest_is_a_clean_prefix(
 
 @settings(STEADY, max_examples=40)
 @given(steps=STEPS)
-def test_on_a_real_disk_the_journal_equals_its_twin(steps: list[tuple[str, int, int]]) -> None:
+def test_on_a_real_disk_the_journal_equals_its_model(steps: list[tuple[str, int, int]]) -> None:
     with TemporaryDirectory() as folder:
         bench = Bench(RealDisk(Path(folder)))
 

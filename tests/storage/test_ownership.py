@@ -9,7 +9,6 @@ from raftpay.admin.node_rebuild import put_aside
 from raftpay.config import load
 from raftpay.errors import StorageError
 from raftpay.local.cluster import LocalCluster
-from raftpay.local.ports import free_ports
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
@@ -54,7 +53,7 @@ def test_so_does_a_restore_that_links_files_from_a_folder_of_its_own(home: Path,
 
 
 def test_so_does_a_rebuild_where_the_service_cannot_create_its_directory(home: Path, tmp_path: Path) -> None:
-    (tmp_path / "cluster.toml").write_text(cluster_text(free_ports(6)))
+    (tmp_path / "cluster.toml").write_text(cluster_text())
     data = home.rename(tmp_path / "n1")
     DataDirectory.open(data, cluster_id="test", node_name="n1").close()
     (data / "lock").unlink()

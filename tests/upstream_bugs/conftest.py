@@ -1,4 +1,4 @@
-"""Our halves of the halls are tried as the rules are."""
+"""The tests of raftpay's safeguards against upstream bugs use the fixtures of tests/raft."""
 
 from tests.raft.conftest import clock, lab
 

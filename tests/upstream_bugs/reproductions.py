@@ -1,6 +1,7 @@
-"""Stock PySyncObj breaks, an exhibit a defect. `make museum` runs them; the ordinary run does not, for stock is pinned.
+"""Runs the reproduction of each bug in unmodified PySyncObj. `make upstream-bugs` does that, and no tier does, because
+the version is pinned.
 
-The test files beside it hold our half of each: that the remedy holds in the same situation.
+The test files in this folder check that raftpay's safeguard holds in the same situations.
 """
 
 import os
@@ -16,20 +17,23 @@ from tests.upstream_bugs.upstream import DONE
 UPSTREAM = Path(__file__).parent / "upstream"
 ROOT = UPSTREAM.parent.parent.parent
 DEADLINE_S = 60
-# The names of the exhibits of each hall, read from its source: it must not be imported where raftpay is.
-EXHIBITS = {
-    hall.stem: re.findall(r"^def ((?:[sd]\d+|open)_\w+)\(\) -> None:$", hall.read_text(), re.MULTILINE)
-    for hall in sorted(UPSTREAM.glob("[a-z]*.py"))
-    if hall.stem != "lab"
+# The names of each module's reproductions. They are read from its source, which must not be imported beside raftpay.
+REPRODUCTIONS = {
+    module.stem: re.findall(r"^def ((?:[sd]\d+|open)_\w+)\(\) -> None:$", module.read_text(), re.MULTILINE)
+    for module in sorted(UPSTREAM.glob("[a-z]*.py"))
+    if module.stem != "lab"
 }
 
 
-@pytest.mark.parametrize(("hall", "exhibit"), [(hall, exhibit) for hall in EXHIBITS for exhibit in EXHIBITS[hall]])
-def test_stock_breaks(hall: str, exhibit: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("module", "reproduction"),
+    [(module, reproduction) for module in REPRODUCTIONS for reproduction in REPRODUCTIONS[module]],
+)
+def test_stock_breaks(module: str, reproduction: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
 
     shown = subprocess.run(
-        [sys.executable, "-m", "tests.upstream_bugs.upstream", hall, exhibit],
+        [sys.executable, "-m", "tests.upstream_bugs.upstream", module, reproduction],
         cwd=tmp_path,
         env=environment,
         capture_output=True,

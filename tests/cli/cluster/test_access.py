@@ -17,7 +17,7 @@ from tests.server.cluster import run_scenario
 from tests.server.test_admin_operations import running
 
 
-def test_access_is_given_used_taken_back_and_on_record(in_process_nodes, tmp_path: Path) -> None:
+def test_access_is_given_used_revoked_and_on_record(in_process_nodes, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, _, tls):
 
@@ -74,7 +74,7 @@ def test_access_is_given_used_taken_back_and_on_record(in_process_nodes, tmp_pat
             assert [entry["name"] for entry in json.loads(listed.stdout)] == ["shop", "shpo"]
             assert json.loads(too_late.stdout) == {"acts": [], "has_more": False}
             assert checked.exit_code == ExitCode.OK, checked.output
-            assert [(act["by"], act["act"]) for act in json.loads(audit.stdout)["acts"]] == [
+            assert [(event["by"], event["act"]) for event in json.loads(audit.stdout)["acts"]] == [
                 ("operator", "remove_access shpo"),
                 ("operator", "remove_access shop"),
                 ("operator", "add_access shop payer a"),

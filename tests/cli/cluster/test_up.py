@@ -284,7 +284,7 @@ def test_a_node_run_by_hand_ends_with_0_when_told_to_stop() -> None:
 
 
 def test_data_that_is_gone_is_an_error_and_no_new_ledger_unless_asked_for() -> None:
-    (prepare().directory / NEW_NAME).unlink()  # as after its founding
+    (prepare().directory / NEW_NAME).unlink()  # as after its bootstrap
 
     refused = raftpay("up")
 
@@ -296,7 +296,7 @@ def test_data_that_is_gone_is_an_error_and_no_new_ledger_unless_asked_for() -> N
 
 
 @pytest.mark.long
-def test_a_cluster_that_is_run_by_hand_is_founded_once() -> None:
+def test_a_cluster_that_is_run_by_hand_is_bootstrapped_once() -> None:
     cluster = prepare()
     (cluster.directory / NEW_NAME).unlink()
     command = [sys.executable, "-m", "raftpay_cli", "node", "run", "--name"]
@@ -304,9 +304,9 @@ def test_a_cluster_that_is_run_by_hand_is_founded_once() -> None:
         for name in cluster.names:
             process = nodes.enter_context(subprocess.Popen([*command, name], stderr=subprocess.DEVNULL))
             nodes.callback(process.kill)
-        founded, again = raftpay("found", "--deadline", "60"), raftpay("found", "--json")
+        bootstrapped, again = raftpay("found", "--deadline", "60"), raftpay("found", "--json")
 
-    assert (founded.returncode, founded.stdout) == (ExitCode.OK, "bootstrapped with n1, n2, n3\n")
+    assert (bootstrapped.returncode, bootstrapped.stdout) == (ExitCode.OK, "bootstrapped with n1, n2, n3\n")
     assert (again.returncode, json.loads(again.stdout)) == (
         ExitCode.OK, {"is_new": False, "members": ["n1", "n2", "n3"]}
     )  # fmt: skip

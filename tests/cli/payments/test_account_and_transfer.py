@@ -431,7 +431,7 @@ def test_one_address_is_enough_to_pay(cluster: LocalCluster, monkeypatch: pytest
     assert made["result"] == "created"
 
 
-def test_check_finds_the_books_balanced_and_equal(cluster: LocalCluster) -> None:
+def test_check_finds_the_ledger_balanced_and_equal(cluster: LocalCluster) -> None:
     bank, alice = open_account("CHF"), open_account("CHF")
     answer("transfer", bank, alice, "12.34")
 

@@ -131,7 +131,7 @@ def test_a_rate_plans_the_calls() -> None:
     assert 11 <= run["done"] + run["unanswered"] <= 13
 
 
-def test_it_says_what_it_will_do_to_which_books_and_does_nothing_without_a_yes(cluster: LocalCluster) -> None:
+def test_it_says_what_it_will_do_to_which_ledger_and_does_nothing_without_a_yes(cluster: LocalCluster) -> None:
     # Another node may not have heard yet of the transfers that it has acknowledged.
     with Client([cluster.address(cluster.wait_leader())]) as client:
         before = client.status()

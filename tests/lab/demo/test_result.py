@@ -24,7 +24,7 @@ MOMENTS = FailoverMoments(
 )
 # By the monotonic clock: answers at 0, 0.5, 1, then silence from 1.25 to 2.5, and on until 5.
 ACKS = tuple(Ack(at_s, 10, 0.25) for at_s in (100.5, 101.0, 101.25, 102.5, 103.5, 105.0))
-NO_BOOKS = ClusterCheck([NodeCheck("n1", "127.0.0.1:1")], 7, {"n1": "d"})
+NO_LEDGER = ClusterCheck([NodeCheck("n1", "127.0.0.1:1")], 7, {"n1": "d"})
 
 
 def concluded(
@@ -35,7 +35,7 @@ def concluded(
     refused: int = 2,
 ) -> DemoResult:
     story = DemoObservations(SETTING, "2026-01-01T00:00:00+00:00", acks, moments, refused, refused_expected=2)
-    return conclude(story, Proof(0, 0, 0, list(findings)), NO_BOOKS)
+    return conclude(story, Proof(0, 0, 0, list(findings)), NO_LEDGER)
 
 
 def test_times_count_from_the_first_acknowledgement() -> None:

@@ -64,7 +64,7 @@ def wait_for_line(process: subprocess.Popen[str], part: str) -> None:
     raise AssertionError(f"the demo ended before it said {part!r}")
 
 
-def test_a_small_demo_proves_its_books_and_leaves_nothing_running(full_drill, tmp_path: Path) -> None:
+def test_a_small_demo_proves_its_ledger_and_leaves_nothing_running(full_drill, tmp_path: Path) -> None:
     out, token = tmp_path / "out", uuid.uuid4().hex
     payments = 3000
     process = demo(out, "--payments", str(payments), "--seed", "7", "--json", token=token)

@@ -15,7 +15,7 @@ from raftpay.lab.drills.runner import CLUSTERS_NAME, PAGE_NAME, run_drill
 from raftpay.lab.drills.standards import answers
 from raftpay.lab.drills.verification import DrillFinding
 
-GOOD = DrillFinding("the books are the same", True, "on 3 nodes")
+GOOD = DrillFinding("the ledgers are the same", True, "on 3 nodes")
 
 
 def course_of_a_loss(*, first_payment_s: float = 9.0, lost_age_s: float = 0.7) -> DrillLog:

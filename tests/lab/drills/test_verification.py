@@ -30,7 +30,7 @@ def wrong_in(verdict: LedgerVerdict) -> dict[str, str]:
     return {finding.claim: finding.found for finding in verdict.findings if not finding.is_good}
 
 
-def test_books_with_everything_that_was_acknowledged_pass(cluster: LocalCluster, payers: Payers) -> None:
+def test_a_ledger_with_everything_that_was_acknowledged_passes(cluster: LocalCluster, payers: Payers) -> None:
     verdict = verify_ledger(nodes_of(cluster), payers)
 
     assert (verdict.missing, wrong_in(verdict)) == ([], {})
@@ -48,7 +48,7 @@ def test_acknowledged_payments_that_are_missing_are_counted(cluster: LocalCluste
     assert wrong_in(verdict)["every acknowledged payment is in the ledger"].startswith("not so: elsewhere:0")
 
 
-def test_restored_books_may_lack_only_what_came_after_their_last_moment(cluster: LocalCluster, payers: Payers) -> None:
+def test_a_restored_ledger_may_lack_only_what_came_after_its_last_moment(cluster: LocalCluster, payers: Payers) -> None:
     told = Payers([], name="later")
     told._answers.extend(payers._answers)
     first = payers.acknowledged_at(0)

@@ -43,12 +43,12 @@ def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simul
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "removal", [one for one in (*backups.MUTANTS, *standbys.MUTANTS) if one.violation], ids=lambda one: one.name
+    "mutant", [one for one in (*backups.MUTANTS, *standbys.MUTANTS) if one.violation], ids=lambda one: one.name
 )
-def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Mutant) -> None:
-    found = search(removal, nodes=3, first=removal.first, seeds=3, requests=20)
+def test_a_story_passes_with_its_safeguard_and_fails_without(mutant: Mutant) -> None:
+    found = search(mutant, nodes=3, first=mutant.first, seeds=3, requests=20)
 
-    assert (found.violation, found.whole_fails) == (removal.violation, 0), found
+    assert (found.violation, found.whole_fails) == (mutant.violation, 0), found
 
 
 def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(

@@ -37,7 +37,7 @@ def test_a_client_that_forgets_what_may_have_happened_is_found(simulator, monkey
     assert "NotCommitted" in outcome.what
 
 
-def test_a_payment_that_was_acknowledged_and_is_not_in_the_books_is_found() -> None:
+def test_a_payment_that_was_acknowledged_and_is_not_in_the_ledger_is_found() -> None:
     client_history = ClientHistory(SimTrace(lambda: 0.0))
     client_history.by_results([PAYMENT], results(CreateTransferResult.CREATED))
 
@@ -45,7 +45,7 @@ def test_a_payment_that_was_acknowledged_and_is_not_in_the_books_is_found() -> N
         client_history.check(Ledger(), lost=())
 
 
-def test_what_did_not_happen_and_is_in_no_books_is_true() -> None:
+def test_what_did_not_happen_and_is_in_no_ledger_is_true() -> None:
     client_history = ClientHistory(SimTrace(lambda: 0.0))
     client_history.by_error([PAYMENT], NotCommitted("as tried"))
 
@@ -55,7 +55,7 @@ def test_what_did_not_happen_and_is_in_no_books_is_true() -> None:
 @pytest.mark.parametrize(
     ("has_lost_writes", "is_repeated"), [(False, False), (False, True), (True, False), (True, True)]
 )
-def test_a_refused_payment_may_be_in_the_books_only_if_it_was_repeated_and_a_successor_lost_something(
+def test_a_refused_payment_may_be_in_the_ledger_only_if_it_was_repeated_and_a_successor_lost_something(
     has_lost_writes: bool, is_repeated: bool
 ) -> None:
     ledger, client_history = Ledger(), ClientHistory(SimTrace(lambda: 0.0))
@@ -68,7 +68,7 @@ def test_a_refused_payment_may_be_in_the_books_only_if_it_was_repeated_and_a_suc
         client_history.check(ledger, lost=())
 
 
-def test_payers_ask_every_question_about_the_books() -> None:
+def test_payers_send_every_kind_of_query() -> None:
     """Each is then asked again of a ledger that the log gives, and the answers are compared."""
     asked = set()
 
@@ -80,9 +80,9 @@ def test_payers_ask_every_question_about_the_books() -> None:
 
             return answer
 
-    questions = QueryGenerator(random.Random(1), ["a1", "a2"], ClientHistory(SimTrace(lambda: 0.0)))
+    queries = QueryGenerator(random.Random(1), ["a1", "a2"], ClientHistory(SimTrace(lambda: 0.0)))
     for _ in range(300):
-        asyncio.run(questions.draw()(Recorder()))
+        asyncio.run(queries.draw()(Recorder()))
 
     # Admins ask for the access list. The rest comes from lab/sim/observers.py and request_generators.py.
     assert asked | {

@@ -59,8 +59,8 @@ def test_a_term_that_cannot_be_saved_is_not_entered() -> None:
         assert HardState.open(member.disk, cluster_id="lab").term == term
 
 
-def killed_within(act: str, moment: int, seed: int) -> tuple[SimDisk, bool]:
-    """The disk of a process that ended at that change of the act, and whether the act has so many."""
+def killed_within(operation: str, moment: int, seed: int) -> tuple[SimDisk, bool]:
+    """The disk of a process that ended at that change of the operation, and whether the operation has so many."""
     disk = SimDisk(seed)
     journal = Journal.open(disk, TINY)
     for index in range(1, 81):
@@ -68,9 +68,9 @@ def killed_within(act: str, moment: int, seed: int) -> tuple[SimDisk, bool]:
         journal.sync()
     disk.interrupt(moment, PowerLossError())
     try:
-        if act == "compact":
+        if operation == "compact":
             journal.compact_to(60)
-        elif act == "cut":
+        elif operation == "cut":
             journal.truncate_from(20)
         else:
             journal.reset(100, 2)
@@ -80,13 +80,13 @@ def killed_within(act: str, moment: int, seed: int) -> tuple[SimDisk, bool]:
     return disk, False
 
 
-@pytest.mark.parametrize("act", ["compact", "cut", "reset"])
+@pytest.mark.parametrize("operation", ["compact", "cut", "reset"])
 @pytest.mark.parametrize("moment", range(14))
-def test_what_a_killed_process_wrote_into_the_marks_outlives_a_power_loss(act: str, moment: int) -> None:
+def test_what_a_killed_process_wrote_into_the_marks_outlives_a_power_loss(operation: str, moment: int) -> None:
     """Seed 20000, torn alone: killed before the marks were synced, which the next life removed segments by; then the
     power went, and took the marks back."""
     for seed in range(12):
-        disk, is_killed = killed_within(act, moment, seed)
+        disk, is_killed = killed_within(operation, moment, seed)
         if is_killed:
             last_index = Journal.open(disk, TINY).last_index
             disk.crash()
@@ -94,13 +94,13 @@ def test_what_a_killed_process_wrote_into_the_marks_outlives_a_power_loss(act: s
             assert Journal.open(disk, TINY).last_index == last_index
 
 
-@pytest.mark.parametrize("act", ["compact", "cut", "reset"])
+@pytest.mark.parametrize("operation", ["compact", "cut", "reset"])
 @pytest.mark.parametrize("moment", range(14))
-def test_what_is_synced_after_a_killed_act_outlives_a_power_loss(act: str, moment: int) -> None:
+def test_what_is_synced_after_a_killed_operation_outlives_a_power_loss(operation: str, moment: int) -> None:
     """Seed 580: killed when it had written, and not synced, that a cut was finished; the next life appended and synced
     behind the cut; then the power went, took the marks back, and the cut was made once more."""
     for seed in range(12):
-        disk, _ = killed_within(act, moment, seed)
+        disk, _ = killed_within(operation, moment, seed)
         journal = Journal.open(disk, TINY)
         journal.append(journal.last_index + 1, 2, b"synced")
         journal.sync()
@@ -126,7 +126,7 @@ def test_a_term_read_from_the_disk_outlives_a_power_loss() -> None:
     assert not any(lost)
 
 
-def test_wrong_books_that_cannot_be_marked_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_diverged_ledger_that_cannot_be_marked_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     """Seed 110022491: the disk was full, and had no reserve."""
     disk = SimDisk()
     disk.capacity_bytes = 0

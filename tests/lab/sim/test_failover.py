@@ -20,14 +20,14 @@ SWITCH = SimPlan(73, requests=30, kinds=(), scenario=BackupScenario(ending=Scena
 LOOK_S = 0.0002
 # Whether each is done, once those before it are: by the simulation, the first cluster's leader and the standby's.
 STEPS: dict[str, Callable[[Simulation, SimProcess, SimProcess], object]] = {
-    "the heir is named": lambda run, _, __: any(name.endswith("/heir") for name in run.backup.objects),
+    "the successor is named": lambda run, _, __: any(name.endswith("/heir") for name in run.backup.objects),
     "the last entry is logged": lambda _, first, __: not first.node.service.lifecycle.may_acknowledge(),
-    "the books are closed": lambda _, first, __: first.replica.machine.epoch.successor,
+    "the ledger is closed": lambda _, first, __: first.replica.machine.epoch.successor,
     "it is backed up": lambda run, first, _: run.backup.shipped_index == first.raft.applied_index,
     "the standby has logged it": lambda _, __, successor: successor.raft.last_index > successor.raft.applied_index,
     "the standby has applied it": lambda _, __, successor: successor.replica.machine.epoch.origin.successor,
     "the opening is logged": lambda _, __, successor: len(successor.node.service.group_commit.proposer.in_flight),
-    "the books are open": lambda _, __, successor: successor.replica.machine.epoch.is_open,
+    "the ledger is open": lambda _, __, successor: successor.replica.machine.epoch.is_open,
 }
 
 

@@ -134,10 +134,10 @@ def test_a_page_of_events_means_the_same_however_it_is_packed():
     assert page.columns
     plain = PackedPage(**msgspec.structs.asdict(page.unpacked()))
     incomplete = msgspec.structs.replace(plain, items=plain.items[:-1])
-    question = RecordedQuery(Operations.packed_changes, query, is_local=False, floor=0)
+    recorded = RecordedQuery(Operations.packed_changes, query, is_local=False, floor=0)
 
-    assert _meaning(question, packed) == _meaning(question, msgspec.msgpack.encode(plain))
-    assert _meaning(question, packed) != _meaning(question, msgspec.msgpack.encode(incomplete))
+    assert _meaning(recorded, packed) == _meaning(recorded, msgspec.msgpack.encode(plain))
+    assert _meaning(recorded, packed) != _meaning(recorded, msgspec.msgpack.encode(incomplete))
 
 
 def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before(idle):

@@ -1,4 +1,4 @@
-"""The simulator can fail: with a remedy taken out of the engine, or a history that no ledger gives, it says so."""
+"""The simulator can fail: with a safeguard taken out of the engine, or a history that no ledger gives, it says so."""
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -120,7 +120,7 @@ def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
     assert outcome.violation == "linearizability"
 
 
-def test_an_answer_that_is_older_than_the_question_allows_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_answer_that_is_older_than_the_query_allows_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     def submit_recent(reads: LinearizableReads, call: Call, steps: Iterator[None], *, age_max_s: float, **how) -> None:
         reads.submit_local(call, steps, **how)
 
@@ -177,7 +177,7 @@ def test_a_pre_vote_against_a_leader_that_is_heard_is_found(simulator, monkeypat
     assert outcome.violation == "no vote against a leader that is heard"
 
 
-def test_an_entry_that_is_mended_with_other_bytes_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_that_is_repaired_with_other_bytes_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     known = Journal.payload_in_memory
     monkeypatch.setattr(
         Journal,
@@ -223,7 +223,7 @@ def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) ->
     assert outcome.violation == "damage is repaired"
 
 
-def test_a_node_that_goes_on_with_wrong_books_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_goes_on_with_a_diverged_ledger_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DivergenceDetector, "_check", lambda divergence: None)
 
     violations = (simulate(SimPlan(seed, kinds=("alter",))).violation for seed in range(10))
@@ -268,7 +268,7 @@ def test_a_history_that_the_log_gives_passes() -> None:
     assert told.audit({2: opened(10, "a")}, {}).account_count == 1
 
 
-def test_a_question_answered_from_an_old_state_is_found() -> None:
+def test_a_query_answered_from_an_old_state_is_found() -> None:
     told = history()
     told.answered(told.attempt("a"), (10, b"\0"))
 
@@ -276,7 +276,7 @@ def test_a_question_answered_from_an_old_state_is_found() -> None:
         told.seen(asked(told), encode_response(1, [None]), time=9, index=1)
 
 
-def test_a_question_to_one_node_may_be_answered_from_an_old_state() -> None:
+def test_a_query_to_one_node_may_be_answered_from_an_old_state() -> None:
     told = history()
     told.answered(told.attempt("a"), (10, b"\0"))
 
@@ -285,7 +285,7 @@ def test_a_question_to_one_node_may_be_answered_from_an_old_state() -> None:
     assert told.audit({2: opened(10, "a")}, {}).account_count == 1
 
 
-def test_a_question_answered_from_an_older_state_than_it_allows_is_found() -> None:
+def test_a_query_answered_from_an_older_state_than_it_allows_is_found() -> None:
     seconds = [0.0]
     told = history(lambda: seconds[0])
     told.answered(told.attempt("a"), (10, b"\0"))

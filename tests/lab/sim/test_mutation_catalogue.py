@@ -1,4 +1,4 @@
-"""Each remedy of the engine can be taken out, and the simulator then says what is missing.
+"""Each safeguard of the engine can be taken out, and the simulator then says what is missing.
 
 `python -m tests.lab.sim.mutations` runs them all; here only some that fail at once.
 """
@@ -19,10 +19,10 @@ ROOT = Path(__file__).resolve().parents[3]
 DEFECTS = {*(f"S{number}" for number in range(1, 24)), "D1", *(f"D{number}" for number in range(3, 17))}
 
 
-@pytest.mark.parametrize("removal", MUTANTS, ids=lambda removal: removal.name)
-def test_every_remedy_is_where_it_can_be_taken_out(removal: Mutant) -> None:
-    with taken_out(removal.mutations):
-        assert removal.mutations
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_every_safeguard_is_where_it_can_be_taken_out(mutant: Mutant) -> None:
+    with taken_out(mutant.mutations):
+        assert mutant.mutations
 
 
 @pytest.mark.long
@@ -34,11 +34,11 @@ def test_every_remedy_is_where_it_can_be_taken_out(removal: Mutant) -> None:
         ("file-name-fsync", "persist before you send"),
     ],
 )
-def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
-    removal = next(removal for removal in MUTANTS if removal.name == name)
+def test_without_a_safeguard_a_run_soon_fails(name: str, expected: str) -> None:
+    mutant = next(mutant for mutant in MUTANTS if mutant.name == name)
 
     with taken_out(WITHOUT_NODE_INVARIANTS):
-        found = search(removal, nodes=3, first=0, seeds=30, requests=500)
+        found = search(mutant, nodes=3, first=0, seeds=30, requests=500)
 
     assert found.violation == expected, found
 
@@ -48,10 +48,10 @@ def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
     ("name", "expected"),
     [("follower-fsync", "is fsynced"), ("commit-own-term", "commits entry"), ("vote-saved", "the saved vote")],
 )
-def test_without_a_remedy_a_node_stops_at_its_own_assert(name: str, expected: str) -> None:
-    removal = next(removal for removal in MUTANTS if removal.name == name)
+def test_without_a_safeguard_a_node_stops_at_its_own_assert(name: str, expected: str) -> None:
+    mutant = next(mutant for mutant in MUTANTS if mutant.name == name)
 
-    found = search(removal, nodes=3, first=0, seeds=30, requests=500)
+    found = search(mutant, nodes=3, first=0, seeds=30, requests=500)
 
     assert found.violation == "the engine keeps running", found
     assert "AssertionError" in found.what
@@ -60,19 +60,19 @@ def test_without_a_remedy_a_node_stops_at_its_own_assert(name: str, expected: st
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "name", ["clocks-of-a-majority", "books-compared", "saved-then-believed", "compact-behind-synced", "announce-cut"]
+    "name", ["clocks-of-a-majority", "ledgers-compared", "saved-then-believed", "compact-behind-synced", "announce-cut"]
 )
-def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: str) -> None:
-    removal = next(removal for removal in MUTANTS if removal.name == name)
+def test_without_a_safeguard_a_run_with_the_faults_that_it_names_soon_fails(name: str) -> None:
+    mutant = next(mutant for mutant in MUTANTS if mutant.name == name)
 
-    found = search(removal, nodes=removal.nodes, first=removal.first, seeds=20)
+    found = search(mutant, nodes=mutant.nodes, first=mutant.first, seeds=20)
 
-    assert removal.faults
+    assert mutant.faults
     assert found.violation, found
 
 
 @pytest.mark.long
-def test_with_all_remedies_back_in_place_the_same_runs_pass() -> None:
+def test_with_all_safeguards_back_in_place_the_same_runs_pass() -> None:
     with taken_out(MUTANTS[0].mutations):
         pass
 

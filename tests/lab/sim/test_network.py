@@ -1,4 +1,4 @@
-"""Long and narrow lines in the simulator: what they show, and that it fails where the remedy is missing."""
+"""Long and narrow lines in the simulator: what they show, and that it fails where the safeguard is missing."""
 
 from contextlib import closing
 

@@ -66,8 +66,8 @@ class Sites:
     def leader(self):
         return leader_of(self.standby.members)
 
-    def ask(self, question):
-        self.operator.begin(lambda: question(self.operator.client))
+    def ask(self, query):
+        self.operator.begin(lambda: query(self.operator.client))
         self.wait(2.0)
 
     def change(self, **fields):

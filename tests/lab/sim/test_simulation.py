@@ -153,7 +153,7 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
 
 
 @pytest.mark.long
-def test_what_was_acknowledged_counts_while_something_before_it_is_mended() -> None:
+def test_what_was_acknowledged_counts_while_something_before_it_is_repaired() -> None:
     """Seed 3300100: the checks, which ask for what is synced now, took an entry for one that no majority had."""
     kinds = ("kill", "partition", "exile", "rot", "unreadable", "misdirect", "transfer", "membership")
 
@@ -165,7 +165,7 @@ def test_what_was_acknowledged_counts_while_something_before_it_is_mended() -> N
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
-    """Seed 120004843: one with wrong books was removed and added again, and then two of four voters had wrong ones."""
+    """Seed 120004843: a diverged node was removed and added again, and then two of four voters had diverged."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=("membership",), only=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
         simulation.begin()
@@ -179,7 +179,7 @@ def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
 
 
 def test_a_removed_node_is_kept_while_the_leader_is_asked_to_add_it() -> None:
-    """Seed 120114921: it was switched off for good while the leader stalled, and then became a member."""
+    """Seed 120114921: it was switched off permanently while the leader stalled, and then became a member."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=("membership",), only=()), links={})
     membership_changer, spare = simulation.faults._membership_changer, simulation.members[-1]
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
@@ -267,7 +267,7 @@ def test_a_copy_of_a_full_disk_has_room_when_it_is_put_back(monkeypatch: pytest.
     assert outcome.coverage == {("full", "leader"): 1, ("copy", "leader"): 1}
 
 
-def test_the_books_are_compared_when_all_have_applied_what_was_committed_while_disks_were_mended(
+def test_the_ledgers_are_compared_when_all_have_applied_what_was_committed_while_disks_were_repaired(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Here a payment comes in between, as a sweep of expiries may; some nodes have yet to apply it."""
@@ -294,8 +294,8 @@ def test_the_books_are_compared_when_all_have_applied_what_was_committed_while_d
         pytest.param(SimPlan(7027, requests=300, kinds=("alter",), may_use_cards=False), id="nobody pays"),
     ],
 )
-def test_wrong_books_have_time_while_nobody_is_answered(plan: SimPlan) -> None:
-    """The checks took a node that was asked nothing, or might not answer, for one that answers from wrong books."""
+def test_a_diverged_ledger_has_time_while_nobody_is_answered(plan: SimPlan) -> None:
+    """The checks took a node that was asked nothing, or might not answer, for one with a diverged ledger."""
     outcome = simulate(plan)
 
     assert outcome.violation == ""

@@ -117,7 +117,7 @@ class MessageStory(Story):
             else:
                 self.renew(line)
         if "RJCT" in statuses:
-            self.mend()
+            self.fix_file()
         if self.unpaid:
             self.next_message()
             self.write()

@@ -1,7 +1,7 @@
-"""The stock half of the museum: each function named after a defect shows PySyncObj 0.3.17 break, and asserts the harm.
+"""Reproductions of upstream bugs: each function named after a defect breaks PySyncObj 0.3.17, and asserts the harm.
 
-A module is a hall. Exhibits run in child processes (`__main__`), which never import raftpay: importing it replaces
-names inside PySyncObj.
+They run in child processes (`__main__`) that never import raftpay, because importing it replaces names inside
+PySyncObj.
 """
 
 DONE = "the harm was done"

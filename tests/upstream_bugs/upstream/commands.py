@@ -5,7 +5,7 @@ from collections import Counter
 
 from pysyncobj import replicated
 
-from tests.upstream_bugs.upstream.lab import HEARTBEAT_S, Books, Lab, error_of
+from tests.upstream_bugs.upstream.lab import HEARTBEAT_S, Lab, Ledger, error_of
 
 # The defaults: nodes stand for election by themselves.
 DEFAULT_TIMEOUTS = {"raftMinTimeout": 0.4, "raftMaxTimeout": 1.4}
@@ -26,7 +26,7 @@ def settle_despite_errors(lab: Lab, *, rounds: int = 100) -> Counter[str]:
     return raised
 
 
-class Refusing(Books):
+class Refusing(Ledger):
     @replicated
     def refuse(self, payment: str) -> None:
         self.payments.append(payment)
@@ -60,7 +60,7 @@ def s8_a_command_that_raises_is_applied_again_on_every_tick() -> None:
 
 def s9_an_exception_in_a_callback_applies_the_payment_twice_on_one_node() -> None:
     """The completion callback runs inside apply, before lastApplied moves (syncobj.py:715-721). If it raises, say
-    because the caller has given up its future, the command is applied again, on that node only: the books part.
+    because the caller has given up its future, the command is applied again, on that node only: the ledgers diverge.
     """
     lab = Lab()
     lab.elect("A", voters="B")
@@ -183,7 +183,7 @@ def s19_a_payment_queued_without_a_leader_is_made_much_later() -> None:
     assert lab["A"].payments == ["p0"]
 
 
-class Upgraded(Books):
+class Upgraded(Ledger):
     @replicated(ver=1)
     def pay_abroad(self, payment: str) -> None:
         self.payments.append(payment)
@@ -196,7 +196,7 @@ def s20_a_node_that_does_not_know_the_code_version_applies_a_payment_twice() -> 
     """
     lab = Lab(kind=Upgraded)
     lab.kill("B")
-    lab.kind = Books
+    lab.kind = Ledger
     lab.start("B")
     lab.connect_all()
     lab.elect("A", voters="B")

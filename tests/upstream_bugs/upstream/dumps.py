@@ -8,7 +8,7 @@ from typing import Any
 
 from pysyncobj import SyncObjConf, replicated
 
-from tests.upstream_bugs.upstream.lab import Books, Lab, hidden, last_index
+from tests.upstream_bugs.upstream.lab import Lab, Ledger, hidden, last_index
 
 
 def restart_all(lab: Lab) -> None:
@@ -26,7 +26,7 @@ def compact_all(lab: Lab) -> None:
 
 def d4_a_journal_without_a_dump_file_loses_everything_at_compaction() -> None:
     """SyncObjConf.validate accepts a journal without a dump file. Compaction, which comes by itself after five minutes,
-    then keeps the snapshot in memory and cuts the journal on disk: after the next restart the books are empty.
+    then keeps the snapshot in memory and cuts the journal on disk: after the next restart the ledger is empty.
     """
     lab = Lab(on_disk=True, fullDumpFile=None)
     lab.elect("A", voters="B")
@@ -119,7 +119,7 @@ class Gate:
         return (Gate, ())
 
 
-class Alone(Books):
+class Alone(Ledger):
     """A node that acknowledges by itself: what it loses is lost."""
 
 
@@ -163,7 +163,7 @@ def d7_the_dumping_child_of_a_dead_process_renames_its_dump_later() -> None:
     assert (last_index(lab["A"]), lab["A"].payments) == (3, ["p0"])
 
 
-def d8_a_node_with_an_unreadable_dump_runs_on_with_empty_books() -> None:
+def d8_a_node_with_an_unreadable_dump_runs_on_with_an_empty_ledger() -> None:
     """A bare except around the loading of a dump (__loadDumpFile) leaves the node running with nothing. It votes, is
     elected and leads; to whoever asks it, all balances are zero, and what it proposes is applied by the others only.
     """
@@ -186,7 +186,7 @@ def d8_a_node_with_an_unreadable_dump_runs_on_with_empty_books() -> None:
     assert lab["B"].payments == lab["C"].payments == ["p0", "p1", "p2", "p3", "p4", "p5"]
 
 
-class Account(Books):
+class Account(Ledger):
     def __init__(self, lab: Lab, name: str, conf: SyncObjConf) -> None:
         super().__init__(lab, name, conf)
         self.balance = 0
@@ -225,7 +225,7 @@ def d14_a_new_method_gives_old_entries_another_meaning() -> None:
     assert [lab[name].balance for name in "ABC"] == [30, 30, 30]
 
 
-class EarlyBooks(Books):
+class EarlyLedger(Ledger):
     """Makes an attribute before PySyncObj's constructor, as is usual in Python."""
 
     def __init__(self, lab: Lab, name: str, conf: SyncObjConf) -> None:
@@ -242,7 +242,7 @@ def d15_an_attribute_made_before_the_constructor_is_left_out_of_dumps() -> None:
     """What exists when PySyncObj's constructor ends counts as its own and is not dumped (__properies,
     syncobj.py:274-276). The balances of all accounts are gone after the first compaction and restart.
     """
-    lab = Lab(kind=EarlyBooks, on_disk=True)
+    lab = Lab(kind=EarlyLedger, on_disk=True)
     lab.elect("A", voters="B")
     for account in ("alice", "bob", "carol"):
         lab["A"].deposit(account, 100)

@@ -68,7 +68,7 @@ def d3_an_unreadable_meta_file_gives_a_second_vote_in_the_same_term() -> None:
 
 
 def d9_a_flipped_bit_in_the_journal_becomes_another_payment() -> None:
-    """Records have no checksum (journal.py): what the disk returns is what was ordered. One node's books differ from
+    """Records have no checksum (journal.py): what the disk returns is what was ordered. One node's ledger differs from
     the others', and it says so to nobody.
     """
     lab = Lab(on_disk=True)

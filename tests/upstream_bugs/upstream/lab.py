@@ -1,7 +1,7 @@
 """Stock PySyncObj 0.3.17 driven by hand: nodes of one process on a simulated clock, messages delivered one by one.
 
-Nothing happens unless an exhibit says so: no node stands for election by itself, a message waits in its link until it
-is delivered, links are in order and lose what is on its way when they are cut. Never imports raftpay, which replaces
+Nothing happens unless a reproduction says so: no node campaigns by itself, a message waits in its link until
+it is delivered, links are in order and lose what is on its way when they are cut. Never imports raftpay, which replaces
 names inside PySyncObj. A node with a journal keeps it in the current folder.
 """
 
@@ -53,7 +53,7 @@ class HandTransport(Transport):
         return True
 
 
-class Books(SyncObj):
+class Ledger(SyncObj):
     """The smallest ledger: the payments in the order in which they were applied here."""
 
     def __init__(self, lab: "Lab", name: str, conf: SyncObjConf) -> None:
@@ -83,10 +83,10 @@ def last_index(node: SyncObj) -> int:
     return int(hidden(node, "raftLog")[-1][1])
 
 
-def error_of(act: Callable[[], object]) -> type[Exception] | None:
-    """The kind of exception that an act raises."""
+def error_of(action: Callable[[], object]) -> type[Exception] | None:
+    """The kind of exception that an action raises."""
     try:
-        act()
+        action()
     except Exception as error:  # noqa: BLE001  which one is the question
         return type(error)
     return None
@@ -95,7 +95,9 @@ def error_of(act: Callable[[], object]) -> type[Exception] | None:
 class Lab:
     """names: one letter a node. kind: the class of the nodes. on_disk: with journal and dump. conf: of PySyncObj."""
 
-    def __init__(self, names: str = "ABC", *, kind: type[Books] = Books, on_disk: bool = False, **conf: object) -> None:
+    def __init__(
+        self, names: str = "ABC", *, kind: type[Ledger] = Ledger, on_disk: bool = False, **conf: object
+    ) -> None:
         random.seed(1)
         self.clock = syncobj.monotonicTime = Clock()
         self.names, self.kind, self.on_disk = names, kind, on_disk
@@ -192,7 +194,7 @@ class Lab:
                     self.deliver(sender, receiver)
             self.tick(*names)
 
-    # ---- what exhibits do
+    # ---- what reproductions do
 
     def elect(self, name: str, voters: str) -> None:
         """Let a node stand for election, and these vote."""
@@ -218,5 +220,5 @@ class Lab:
         return [payment for payment, answers in self.answers.items() if answers == ["SUCCESS"]]
 
     def lost(self, at: str) -> list[str]:
-        """Acknowledged payments that this node's books do not have."""
+        """Acknowledged payments that this node's ledger does not have."""
         return [payment for payment in self.acknowledged() if payment not in self[at].payments]

@@ -32,9 +32,9 @@ def send_snapshot(lab: Lab, sender: str, receiver: str) -> None:
             break
 
 
-def s4_an_older_snapshot_rolls_the_books_back() -> None:
+def s4_an_older_snapshot_rolls_the_ledger_back() -> None:
     """A snapshot is installed whatever the node has applied since (syncobj.py:1022-1024, __loadDumpFile), and its log
-    is thrown away. Payments that were acknowledged with this node's word leave its books, while the leader goes on
+    is thrown away. Payments that were acknowledged with this node's word leave its ledger, while the leader goes on
     counting it for them: when the leader dies, so do they.
     """
     lab = Lab(on_disk=True)

@@ -27,7 +27,7 @@ def free_port() -> int:
 
 
 class Node(SyncObj):
-    """A real node on loopback; its peers, if any, are played by the exhibit."""
+    """A real node on loopback; its peers, if any, are played by the reproduction."""
 
     def __init__(self, peers: int, **conf: object) -> None:
         # PySyncObj dials the peers with smaller addresses: those played here have greater ones, and dial it.
@@ -111,7 +111,7 @@ class Intruder:
 
 def open_whoever_reaches_the_port_runs_code() -> None:
     """The first frame of any connection is unpickled before anything is asked (tcp_connection.py:291), and a pickle may
-    call anything. Whoever reaches the port owns the node and its books.
+    call anything. Whoever reaches the port owns the node and its ledger.
     """
     node = Node(peers=2)
     _stranger = Caller(node, Intruder())
@@ -179,7 +179,7 @@ def open_a_small_frame_unpacks_to_any_size() -> None:
     node.tick_until(lambda: _memory_peak_kib() - before_kib > 50_000)
 
 
-def open_running_out_of_descriptors_closes_the_port_for_good() -> None:
+def open_running_out_of_descriptors_closes_the_port_permanently() -> None:
     """Any error of accept() unbinds the listener (tcp_server.py, __onNewConnection), and nothing binds it again. A
     stranger opens connections until there are no descriptors, goes away, and the node is never reached again.
     """

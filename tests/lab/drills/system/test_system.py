@@ -93,7 +93,7 @@ def test_the_shop_follows_the_advice_of_a_reply(status, body, answer):
     assert classify_reply(status, body) is answer
 
 
-def test_the_receiver_books_a_reconciled_payment_twice_unless_it_is_told_to_rewind():
+def test_the_receiver_records_a_reconciled_payment_twice_unless_it_is_told_to_rewind():
     transfer = {
         "id": "t",
         "debit_account": "a",

@@ -1,7 +1,7 @@
-"""`python -m tests.lab.sim.mutations [NAME ...]`: the simulator against the engine with one remedy taken out.
+"""`python -m tests.lab.sim.mutations [NAME ...]`: the simulator against the engine with one safeguard taken out.
 
 Prints the tables of docs/internals/testing.md: how many seeds it takes until a promise is broken, and which; then the
-remedies whose lack no fault shows.
+safeguards whose lack no fault shows.
 """
 
 import argparse
@@ -14,59 +14,59 @@ from tests.lab.sim.mutations.search import Found, control, search
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.sim.mutations", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help="of removals, or ids of defects (all of them)")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="of mutants, or ids of defects (all of them)")
     parser.add_argument("--seeds", type=int, default=2000, help="so many at most for each (2000)")
     parser.add_argument("--first-seed", type=int, default=0, help="where they begin (0)")
-    parser.add_argument("--nodes", type=int, choices=(3, 5), help="as each removal needs: 3 for most")
-    parser.add_argument("--control", type=int, default=100, help="seeds with all remedies in place (100)")
+    parser.add_argument("--nodes", type=int, choices=(3, 5), help="as each mutant needs: 3 for most")
+    parser.add_argument("--control", type=int, default=100, help="seeds with all safeguards in place (100)")
     parser.add_argument("--list", action="store_true", help="print what there is, and run nothing")
     arguments = parser.parse_args()
-    known = {name for removal in MUTANTS for name in _names(removal)}
+    known = {name for mutant in MUTANTS for name in _names(mutant)}
     if unknown := sorted(set(arguments.names) - known):
         parser.error(f"nothing is called {unknown[0]!r}: --list shows what there is")
-    wanted = [removal for removal in MUTANTS if not arguments.names or {*arguments.names} & _names(removal)]
+    wanted = [mutant for mutant in MUTANTS if not arguments.names or {*arguments.names} & _names(mutant)]
     if arguments.list:
-        for removal in wanted:
-            print(f"{removal.name:30} {removal.defects:10} {removal.taken_out}")
+        for mutant in wanted:
+            print(f"{mutant.name:30} {mutant.defects:10} {mutant.taken_out}")
     else:
         _run(wanted, arguments)
     if not arguments.names:
-        print("\n| defect | remedy out of reach | why | held by |\n| --- | --- | --- | --- |")
+        print("\n| defect | safeguard out of reach | why | held by |\n| --- | --- | --- | --- |")
         for beyond in UNDETECTABLE:
             held_by = "<br>".join(f"`{name}`" for name in beyond.held_by)
             print(f"| {beyond.defects} | {beyond.safeguard} | {beyond.reason} | {held_by} |")
     return 0
 
 
-def _names(removal: Mutant) -> set[str]:
-    return {removal.name, *removal.defects.split(", ")}
+def _names(mutant: Mutant) -> set[str]:
+    return {mutant.name, *mutant.defects.split(", ")}
 
 
 def _run(wanted: list[Mutant], arguments: argparse.Namespace) -> None:
     print("| name | defect | what is taken out | nodes | seeds | what failed | CPU s |")
     print("| --- | --- | --- | --- | --- | --- | --- |", flush=True)
     first, seeds = arguments.first_seed, arguments.seeds
-    for nodes in sorted({arguments.nodes or removal.nodes for removal in wanted} if arguments.control else ()):
+    for nodes in sorted({arguments.nodes or mutant.nodes for mutant in wanted} if arguments.control else ()):
         found = control(nodes, first, arguments.control)
         print(_row(None, found), flush=True)
-    for removal in wanted:
-        found = search(removal, nodes=arguments.nodes or removal.nodes, first=first or removal.first, seeds=seeds)
-        print(_row(removal, found), flush=True)
+    for mutant in wanted:
+        found = search(mutant, nodes=arguments.nodes or mutant.nodes, first=first or mutant.first, seeds=seeds)
+        print(_row(mutant, found), flush=True)
 
 
-def _row(removal: Mutant | None, found: Found) -> str:
+def _row(mutant: Mutant | None, found: Found) -> str:
     """removal: None for the control."""
-    remark = "" if removal is None else removal.remark
+    remark = "" if mutant is None else mutant.remark
     seeds, what = (str(found.seeds), found.describe()) if found.violation else (f"none in {found.seeds}", remark)
-    if removal is not None and removal.faults:
-        seeds += f" of `--faults {','.join(removal.faults)}`"
-    if removal is not None and removal.first:
-        seeds += f" from `--seed {removal.first}` on"
+    if mutant is not None and mutant.faults:
+        seeds += f" of `--faults {','.join(mutant.faults)}`"
+    if mutant is not None and mutant.first:
+        seeds += f" from `--seed {mutant.first}` on"
     if found.whole_fails:
-        seeds += f" ({found.whole_fails} of them fail with all remedies too)"
+        seeds += f" ({found.whole_fails} of them fail with all safeguards too)"
     cells = ["", "", "nothing: the control"]
-    if removal is not None:
-        cells = [f"`{removal.name}`", removal.defects, removal.taken_out]
+    if mutant is not None:
+        cells = [f"`{mutant.name}`", mutant.defects, mutant.taken_out]
     return f"| {' | '.join(cells)} | {found.nodes} | {seeds} | {what} | {found.cpu_s:.0f} |"
 
 

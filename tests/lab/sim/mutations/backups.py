@@ -1,4 +1,4 @@
-"""Removals: what keeps the backup restorable, the status true, and production safe from a test restore."""
+"""Mutants: what keeps the backup restorable, the status true, and production safe from a test restore."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""All removals, and the remedies that no fault of the simulator shows the lack of."""
+"""All mutants, and the safeguards that no fault of the simulator shows the lack of."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Removals: what the client library says of a transfer that ended without an answer, and the order of a list."""
+"""Mutants: what the client library says of a transfer that ended without an answer, and the order of a list."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Removals: the journal and the hard state on the disk."""
+"""Mutants: the journal and the hard state on the disk."""
 
 from collections.abc import Callable
 from typing import Final

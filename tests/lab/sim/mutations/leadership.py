@@ -1,4 +1,4 @@
-"""Removals: terms, votes, elections, and what a leader tells its clients."""
+"""Mutants: terms, votes, elections, and what a leader tells its clients."""
 
 from collections.abc import Callable, Iterator
 from math import inf
@@ -81,9 +81,9 @@ MUTANTS: Final = (
         faults=("clock",),
     ),
     Mutant(
-        "books-compared",
-        "books",
-        "a node whose books are not those of a majority goes on",
+        "ledgers-compared",
+        "divergence",
+        "a node whose ledger differs from the majority's goes on",
         (Skipped(DivergenceDetector._check),),
         faults=("alter",),
     ),
@@ -179,9 +179,9 @@ MUTANTS: Final = (
         (Given(PendingReads.answered, {"applied_index": inf}),),
     ),
     Mutant(
-        "question-numbers",
+        "query-numbers",
         "S13",
-        "the questions of a follower to its leader are numbered from 1 in each life",
+        "the queries of a follower to its leader are numbered from 1 in each life",
         (Given(PendingReads.__init__, {"first_number": 0}),),
     ),
 )

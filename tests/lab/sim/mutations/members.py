@@ -1,4 +1,4 @@
-"""Removals: who belongs to the group, whose disk counts, and which commands all can apply."""
+"""Mutants: who belongs to the group, whose disk counts, and which commands all can apply."""
 
 from typing import Final
 from unittest.mock import ANY
@@ -76,7 +76,7 @@ MUTANTS: Final = (
     Mutant(
         "found-with-empty-disks-only",
         "rebuild",
-        "an operator may found the cluster anew, although others have its books",
+        "an operator may bootstrap the cluster again, although others have its ledger",
         (
             ReadAs(Hello, "bootstrap_id", lambda _hello: 0, within=Bootstrapper.bootstrap),
             ReadAs(Hello, "is_fresh", lambda _hello: True, within=Bootstrapper.bootstrap),

@@ -1,4 +1,4 @@
-"""What a removal is: one remedy of the engine, and the mutations that take it out. Pure: nothing is run from here."""
+"""What a mutant is: one safeguard of the engine, and the mutations that take it out. Pure: nothing is run from here."""
 
 from dataclasses import dataclass
 
@@ -29,7 +29,7 @@ class Mutant:
 
 @dataclass(frozen=True, slots=True)
 class UndetectableMutant:
-    """A remedy that faults in the simulator cannot show the lack of. reason: why. held_by: file::test."""
+    """A safeguard that faults in the simulator cannot show the lack of. reason: why. held_by: file::test."""
 
     defects: str
     safeguard: str

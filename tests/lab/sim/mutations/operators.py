@@ -1,4 +1,4 @@
-"""How a remedy is taken out of the running process, and put back.
+"""How a safeguard is taken out of the running process, and put back.
 
 A mutation names a function, method, property or attribute of the product, and says how it misbehaves. With `within`, it
 does so only for that function's own calls, reads or writes, including those of its comprehensions and inner functions.
@@ -26,7 +26,7 @@ Patch = tuple[object, str, object]
 
 
 class SafeguardMovedError(Exception):
-    """What a mutation names is not there. Take the remedy out where it is now, or say why it is gone."""
+    """What a mutation names is not there. Take the safeguard out where it is now, or say why it is gone."""
 
 
 @dataclass(frozen=True, slots=True)

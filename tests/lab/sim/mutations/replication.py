@@ -1,4 +1,4 @@
-"""Removals: the log, its replication and the commit rule."""
+"""Mutants: the log, its replication and the commit rule."""
 
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Removals: what scrubbing takes for damage, and how that is put right."""
+"""Mutants: what scrubbing takes for damage, and how that is put right."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,7 +26,7 @@ def end_every_full_segment(
 
 MUTANTS: Final = (
     Mutant(
-        "mended-is-unsynced",
+        "repaired-is-unsynced",
         "rot",
         "an entry that was written again counts as synced at once",
         (Unwritten(Journal, "synced_index", within=Journal._write_again),),
@@ -34,7 +34,7 @@ MUTANTS: Final = (
         first=3,
     ),
     Mutant(
-        "mended-header-is-unsynced",
+        "repaired-header-is-unsynced",
         "seed 3000051",
         "the entries behind a header that was written again count as synced at once",
         (Around(Journal._write_again, unsync_last_entry_only, within=Journal.rewrite_header),),

@@ -1,4 +1,4 @@
-"""Seeds against an engine without one of its remedies, until the first failure. Called by the command and its test."""
+"""Runs seeds against an engine without one of its safeguards, until the first failure."""
 
 import signal
 import time
@@ -12,7 +12,7 @@ from raftpay.lab.sim.simulation import SimPlan, check_kinds, simulate
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import taken_out
 
-# A run takes a second. One that takes so long does not end: what is without a remedy may spin.
+# A run takes a second. One that takes so long does not end: what is without a safeguard may spin.
 RUN_CPU_S_MAX: Final = 20.0
 
 
@@ -24,7 +24,7 @@ class SpinError(BaseException):
 class Found:
     """seeds: run until the first failure, or in all. violation, what: of that failure; "" if there was none.
 
-    whole_fails: how many of them the engine with all remedies fails too; these are passed over.
+    whole_fails: how many of them the engine with all safeguards fails too; these are passed over.
     """
 
     nodes: int
@@ -41,15 +41,13 @@ class Found:
         return self.violation
 
 
-def search(removal: Mutant, *, nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
-    """Run seeds from the first on without the remedy. Raises RemedyMovedError where it is not there to be taken out."""
+def search(mutant: Mutant, *, nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
+    """Run seeds from `first` on without the safeguard. Raises SafeguardMovedError if the mutation's target is gone."""
     began_s, whole_fails = time.process_time(), 0
-    kinds = check_kinds(removal.faults)
+    kinds = check_kinds(mutant.faults)
     for count, seed in enumerate(range(first, first + seeds), 1):
-        plan = SimPlan(
-            seed, nodes=nodes, requests=requests, kinds=kinds, scenario=removal.scenario, may_use_cards=False
-        )
-        with taken_out(removal.mutations):
+        plan = SimPlan(seed, nodes=nodes, requests=requests, kinds=kinds, scenario=mutant.scenario, may_use_cards=False)
+        with taken_out(mutant.mutations):
             violation, what = _run(plan)
         if violation and not _run(plan)[0]:
             return Found(nodes, count, time.process_time() - began_s, violation, what, whole_fails)
@@ -58,7 +56,7 @@ def search(removal: Mutant, *, nodes: int, first: int, seeds: int, requests: int
 
 
 def control(nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
-    """The same seeds with all remedies in place."""
+    """The same seeds with all safeguards in place."""
     began_s = time.process_time()
     failed = sum(bool(_run(SimPlan(seed, nodes=nodes, requests=requests))[0]) for seed in range(first, first + seeds))
     return Found(nodes, seeds, time.process_time() - began_s, whole_fails=failed)

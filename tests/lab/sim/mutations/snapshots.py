@@ -1,4 +1,4 @@
-"""Removals: snapshots, their installation, and the compaction of the log behind them."""
+"""Mutants: snapshots, their installation, and the compaction of the log behind them."""
 
 from collections.abc import Callable
 from math import inf

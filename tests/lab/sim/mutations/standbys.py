@@ -1,4 +1,4 @@
-"""Removals: what a cluster and its successor do, so that there is one live ledger, and a lease bounds the loss."""
+"""Mutants: what a cluster and its successor do, so that there is one live ledger, and a lease bounds the loss."""
 
 from collections.abc import Awaitable, Callable
 from math import inf
@@ -43,7 +43,7 @@ MUTANTS: Final = (
         violation="liveness",
     ),
     Mutant(
-        "standby-without-books",
+        "standby-without-ledger",
         "standby",
         "a standby's node with an empty disk takes its ledger for an open one, and never follows",
         (ReadAs(Epoch, "origin", lambda _epoch: Epoch(), within=StandbyFollower._has_taken_over),),
@@ -52,7 +52,7 @@ MUTANTS: Final = (
         first=2,
     ),
     Mutant(
-        "heir-waits-for-the-lease",
+        "successor-waits-for-the-lease",
         "standby",
         "a promoted standby opens although the lease of the other cluster has not ended",
         (Returns(longest_lease_s, 0.0, within=StandbyFollower._claim),),

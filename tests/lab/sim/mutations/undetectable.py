@@ -1,4 +1,4 @@
-"""Remedies whose lack no fault of the simulator shows: why, and which test holds them instead."""
+"""Safeguards whose lack no fault of the simulator shows: why, and which test holds them instead."""
 
 from typing import Final
 
@@ -15,7 +15,7 @@ UNDETECTABLE: Final = (
     UndetectableMutant(
         "S1",
         "a conflict at or below the commit index stops the node",
-        "a second line: only with another remedy gone does a leader send such an entry",
+        "a second line: only with another safeguard gone does a leader send such an entry",
         (f"{RULES}::test_5_3_a_conflict_below_the_commit_index_stops_the_node",),
     ),
     UndetectableMutant(
@@ -85,7 +85,7 @@ UNDETECTABLE: Final = (
     ),
     UndetectableMutant(
         "standby",
-        "books that have only the log's first entry are not restored",
+        "a ledger that has only the log's first entry is not restored",
         "the backups that simulated operators find have more",
         ("tests/backup/test_repository.py::test_a_backup_with_nothing_but_the_entry_of_empty_disks_is_not_restored",),
     ),
@@ -202,7 +202,7 @@ UNDETECTABLE: Final = (
         "the cut has to come within the milliseconds in which that segment is read",
         (
             "tests/server/test_scrub_removals.py::test_a_segment_that_changes_under_the_scrub_is_not_called_damaged",
-            "tests/server/test_scrub_removals.py::test_what_was_cut_while_it_was_mended_is_left_alone",
+            "tests/server/test_scrub_removals.py::test_what_was_cut_while_it_was_repaired_is_left_alone",
         ),
     ),
     UndetectableMutant(

@@ -1,4 +1,4 @@
-"""A ledger with a long history, made once and kept in a folder: what questions and old ids cost is measured on it.
+"""A ledger with a long history, made once and kept in a folder: what queries and old ids cost is measured on it.
 
 The accounts are opened first; then come batches of transfers between random ones of them, sealed as a node seals them.
 The first `DORMANT` accounts take part in the first batch only: whoever asks about them asks all of history.
@@ -32,8 +32,8 @@ def transfer_id(number: int) -> str:
     return f"order-{number:012d}"
 
 
-class LargeBooks:
-    """accounts, transfers: how many there are. The folder is used again where it holds books of that size."""
+class LargeLedger:
+    """accounts, transfers: how many there are. The folder is used again where it holds a ledger of that size."""
 
     def __init__(self, folder: Path, accounts: int, transfers: int) -> None:
         self.accounts, self.transfers = accounts, transfers
