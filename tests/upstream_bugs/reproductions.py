@@ -29,7 +29,7 @@ REPRODUCTIONS = {
     ("module", "reproduction"),
     [(module, reproduction) for module in REPRODUCTIONS for reproduction in REPRODUCTIONS[module]],
 )
-def test_stock_breaks(module: str, reproduction: str, tmp_path: Path) -> None:
+def test_stock_breaks(processes, module: str, reproduction: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
 
     shown = subprocess.run(
