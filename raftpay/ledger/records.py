@@ -45,6 +45,11 @@ class TransactionResults(Results, frozen=True, array_like=True):
     receipts: list[bytes]
 
 
+def spendable(balance: int, debits_pending: int, overdraft_limit: int) -> int:
+    """Return what an account may spend under this overdraft limit. It is negative if the account is beyond it."""
+    return balance - debits_pending + overdraft_limit
+
+
 class AccountRecord(Struct, frozen=True):
     """The current state of an account. Amounts are in minor units, and created_at is in nanoseconds since the epoch.
 
@@ -87,7 +92,7 @@ class AccountRecord(Struct, frozen=True):
         if self.status != "open":
             return 0
         if self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
-            return max(0, self.balance - self.debits_pending + self.overdraft_limit)
+            return max(0, spendable(self.balance, self.debits_pending, self.overdraft_limit))
         if self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
             return max(0, -self.balance - self.credits_pending)
         return None

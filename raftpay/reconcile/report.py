@@ -30,6 +30,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.records import spendable
 from raftpay.money.units import NO_UNITS, Units, units_in
 from raftpay.payments import csv_writer, moment
 from raftpay.payments.csv_export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
@@ -263,7 +264,7 @@ class ReportFiles:
             self._open(then)
         elif now.overdraft_limit != then.overdraft_limit:
             limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
-            limit += ["--force"] * (then.debits_pending - then.balance > then.overdraft_limit)
+            limit += ["--force"] * (spendable(then.balance, then.debits_pending, then.overdraft_limit) < 0)
             if then.overdraft_limit > now.overdraft_limit:
                 self._decide("It had another overdraft limit", limit, then.id)
             else:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raftpay.ledger.days import PERIOD_SETTINGS
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_amount, is_valid_metadata
 from raftpay.ledger.internal_accounts import NO_CURRENCY
+from raftpay.ledger.records import spendable
 from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
 from raftpay.ledger.system_rows import NoteDetails, NoteKind
 from raftpay.ledger.tables.accounts import FROZEN, LIMITS_DEBITS, Accounts
@@ -60,8 +61,8 @@ def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult
 def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced: bool) -> OperatorResult:
     if not is_amount(limit) or not accounts.guards[row] & LIMITS_DEBITS:
         return OperatorResult.OVERDRAFT_LIMIT_INVALID
-    used = accounts.debits_pending[row] + accounts.debits_posted[row] - accounts.credits_posted[row]
-    if used > limit and not is_forced:
+    balance = accounts.credits_posted[row] - accounts.debits_posted[row]
+    if spendable(balance, accounts.debits_pending[row], limit) < 0 and not is_forced:
         return OperatorResult.OVERDRAFT_LIMIT_BELOW_USE
     accounts.first_limits.setdefault(row, accounts.limits[row])
     accounts.limits[row] = limit

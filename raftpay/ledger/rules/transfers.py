@@ -28,6 +28,7 @@ from msgspec import structs
 
 from raftpay.ledger.days import DAY_MAX, day_number
 from raftpay.ledger.fields import encode_metadata, is_id
+from raftpay.ledger.records import spendable
 from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
 from raftpay.ledger.row import (
     ADJUST,
@@ -318,8 +319,8 @@ class TransferCreator:
         """Reduce a balancing transfer's amount to what the balances allow, even for accounts without limit flags."""
         accounts = self._accounts
         if flags & BALANCING_DEBIT:
-            funds = accounts.credits_posted[debit] + accounts.limits[debit]
-            amount = min(amount, max(0, funds - accounts.debits_posted[debit] - accounts.debits_pending[debit]))
+            balance = accounts.credits_posted[debit] - accounts.debits_posted[debit]
+            amount = min(amount, max(0, spendable(balance, accounts.debits_pending[debit], accounts.limits[debit])))
         if flags & BALANCING_CREDIT:
             used = accounts.credits_posted[credit] + accounts.credits_pending[credit]
             amount = min(amount, max(0, accounts.debits_posted[credit] - used))
