@@ -13,7 +13,9 @@ from typing import Final
 from raftpay.history.chain import Manifest, file_name
 from raftpay.history.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS
 from raftpay.history.parquet.store import quoted
+from raftpay.ledger.audit import SUBJECT_KEY, SubjectKind
 from raftpay.ledger.internal_accounts import MARK_PREFIX, PREFIXES
+from raftpay.ledger.legacy_audit_text import SUBJECT_SQL
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import (
     ADJUST,
@@ -107,11 +109,9 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
     yield from _holds()
     yield _accounts()
     yield _period()
-    # Units are read from the audit log, where each was recorded as "NAME set_unit CODE DECIMALS".
     yield (
-        "CREATE OR REPLACE VIEW units AS SELECT split_part(reference, ' ', 3) AS currency, "
-        "try_cast(split_part(reference, ' ', 4) AS INTEGER) AS decimals FROM transfers "
-        f"WHERE debit_account = '{AUDIT_ACCOUNT}' AND split_part(reference, ' ', 2) = 'set_unit'"
+        "CREATE OR REPLACE VIEW units AS SELECT name AS currency, try_cast(value AS INTEGER) AS decimals "
+        f"FROM {_audit_subjects()} WHERE kind = '{SubjectKind.UNIT}'"
     )
     yield (
         "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id, "
@@ -121,21 +121,33 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
 
 
 def _period() -> str:
-    """Return the SQL of the `period` view, which shows the last closed accounting day and the ledger's UTC offset.
-
-    Both are read from the audit events "NAME close_period DAY" and "NAME set_day_offset MINUTES".
-    """
+    """Return the SQL of the `period` view, which shows the last closed accounting day and the ledger's UTC offset."""
     return (
         "CREATE OR REPLACE VIEW period AS SELECT "
-        "max(try_cast(argument AS DATE)) FILTER (act = 'close_period') AS closed_through, "
-        "coalesce(arg_max(try_cast(argument AS INTEGER), row) FILTER (act = 'set_day_offset'), 0) AS offset_minutes "
-        "FROM (SELECT row, split_part(reference, ' ', 2) AS act, split_part(reference, ' ', 3) AS argument "
-        f"FROM transfers WHERE debit_account = '{AUDIT_ACCOUNT}')"
+        f"max(try_cast(name AS DATE)) FILTER (kind = '{SubjectKind.PERIOD_LOCK}') AS closed_through, "
+        f"coalesce(arg_max(try_cast(value AS INTEGER), row) FILTER (kind = '{SubjectKind.DAY_OFFSET}'), 0) "
+        f"AS offset_minutes FROM {_audit_subjects()}"
+    )
+
+
+def _audit_subjects() -> str:
+    """Return a subquery with the row number of each audit event, and the fields of its AuditSubject as text."""
+    fields = ", ".join(
+        f"CASE WHEN subject IS NULL THEN {from_text} ELSE json_extract_string(subject, '{name}') END AS {name}"
+        for name, from_text in SUBJECT_SQL.items()
+    )
+    return (
+        f"(SELECT row, {fields} FROM (SELECT t.row, t.reference, "
+        f"json_extract_string({_json('t.metadata')}, '{SUBJECT_KEY}') AS subject FROM all_transfers t "
+        f"JOIN all_accounts d ON d.row = t.debit WHERE d.id = '{AUDIT_ACCOUNT}' AND t.flags != {NOTE}))"
     )
 
 
 def _later(name: str, default: int | str) -> str:
-    return _json("t.metadata") if name == "metadata" else f"coalesce(t.{name}, {default!r})"
+    if name == "metadata":
+        # The metadata column of an audit row holds its subject, which is no metadata of the transfer.
+        return _json(f"CASE WHEN d.id != '{AUDIT_ACCOUNT}' THEN t.metadata END")
+    return f"coalesce(t.{name}, {default!r})"
 
 
 def _json(text: str) -> str:

@@ -27,6 +27,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.audit import AuditSubject
 from raftpay.protocol import Operations, ReadRequest, TrialBalance
 
 Item = TypeVar("Item")
@@ -83,6 +84,10 @@ class ReadMethods(ClientCore):
         """Return for each id the number of the CreateTransferResult that refused it permanently, or 0 if none
         is known."""
         return await self._look_up(Operations.lookup_refusals, ids, **how)
+
+    async def audit_subjects(self, ids: Sequence[str], **how: Unpack[How]) -> list[AuditSubject | None]:
+        """Return what the audit event with each id changed, for `raftpay reconcile`, or None if it has only text."""
+        return await self._look_up(Operations.audit_subjects, ids, **how)
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""

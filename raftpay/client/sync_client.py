@@ -258,6 +258,7 @@ class Client:
     lookup_accounts = _blocking(AsyncClient.lookup_accounts)
     lookup_transfers = _blocking(AsyncClient.lookup_transfers)
     lookup_refusals = _blocking(AsyncClient.lookup_refusals)
+    audit_subjects = _blocking(AsyncClient.audit_subjects)
     account_transfers = _blocking(AsyncClient.account_transfers)
     account_balances = _blocking(AsyncClient.account_balances)
     balance_at = _blocking(AsyncClient.balance_at)

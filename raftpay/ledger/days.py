@@ -16,8 +16,9 @@ from raftpay.ledger.types import SetSetting
 DAY_MAX: Final = 65535
 OFFSET_MINUTES_MAX: Final = 14 * 60
 PERIOD_SETTINGS: Final = "period/"
+CLOSED_SETTING: Final = f"{PERIOD_SETTINGS}closed"
+OFFSET_SETTING: Final = f"{PERIOD_SETTINGS}offset"
 
-_CLOSED, _OFFSET = f"{PERIOD_SETTINGS}closed", f"{PERIOD_SETTINGS}offset"
 _EPOCH: Final = date(1970, 1, 1).toordinal()
 _MINUTE: Final = 60 * 10**9
 _DAY: Final = 24 * 60 * _MINUTE
@@ -34,12 +35,12 @@ def date_of(number: int) -> date:
 
 def close_period_setting(day: date) -> SetSetting:
     """Return the setting change that closes the accounting period up to and including `day`."""
-    return SetSetting(_CLOSED, b"%d" % day_number(day))
+    return SetSetting(CLOSED_SETTING, b"%d" % day_number(day))
 
 
 def day_offset_setting(minutes: int) -> SetSetting:
     """Return the setting change that puts the ledger's days in a time zone `minutes` ahead of UTC."""
-    return SetSetting(_OFFSET, b"%d" % minutes)
+    return SetSetting(OFFSET_SETTING, b"%d" % minutes)
 
 
 class Calendar(NamedTuple):
@@ -52,7 +53,7 @@ class Calendar(NamedTuple):
 
     @classmethod
     def of(cls, settings: Mapping[str, bytes]) -> "Calendar":
-        return cls(int(settings.get(_OFFSET, 0)), int(settings.get(_CLOSED, 0)))
+        return cls(int(settings.get(OFFSET_SETTING, 0)), int(settings.get(CLOSED_SETTING, 0)))
 
     def day_of(self, time: int) -> int:
         """Return the number of the day that contains `time`, which is in nanoseconds since the epoch."""
@@ -75,10 +76,10 @@ class Calendar(NamedTuple):
 
     def judge(self, change: SetSetting, time: int) -> SettingResult:
         """Validate a change of the UTC offset or of the last closed day. Return DONE if it is allowed at `time`."""
-        if change.key not in (_CLOSED, _OFFSET) or not _NUMBER.fullmatch(change.value):
+        if change.key not in (CLOSED_SETTING, OFFSET_SETTING) or not _NUMBER.fullmatch(change.value):
             return SettingResult.INVALID
         number = int(change.value)
-        if change.key == _OFFSET:
+        if change.key == OFFSET_SETTING:
             if abs(number) > OFFSET_MINUTES_MAX:
                 return SettingResult.INVALID
             return SettingResult.PERIOD_CLOSED if self.closed and number != self.offset_minutes else SettingResult.DONE

@@ -26,6 +26,8 @@ CARDS_VERSION: Final = 5
 NET_REFUNDS_VERSION: Final = 6
 # From this command version on, every leader refuses back-dated transfers from a token that lacks that right.
 BACKDATE_RIGHT_VERSION: Final = 6
+# From this command version on, each row of the audit log says in a structured form what it changed (audit.py).
+AUDIT_SUBJECTS_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -48,6 +50,8 @@ SETTINGS_OF_KIND_MAX: Final = 4096
 LOCAL_CALLER: Final = "(local)"
 # The audit log is stored as transfers of this account (rules/admin_actions.py).
 AUDIT_ACCOUNT: Final = "raftpay acts"
+# The settings whose keys begin with this hold the decimals of custom units (money/units.py).
+UNIT_SETTINGS: Final = "unit/"
 
 # The decoder rejects a negative value in fields of this type, so the rules need no result for that case.
 Unsigned = Annotated[int, Meta(ge=0)]
@@ -328,7 +332,7 @@ class SetSetting(Struct, frozen=True, array_like=True, tag=8):
 class AuditEvent(Struct, frozen=True, array_like=True, tag=4):
     """An admin action by a named caller, which is written to the audit log if it succeeds. It exists since version 3.
 
-    what: the description of the action for the audit log.
+    what: the description of the action for the audit log. It is only shown to people.
     change: the change to make in the ledger, or None if the action changes only something outside the ledger.
     """
 

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Final
 
 from raftpay.ledger.fields import is_currency
-from raftpay.ledger.types import SetSetting
+from raftpay.ledger.types import UNIT_SETTINGS, SetSetting
 from raftpay.money import EXPONENTS, AmountError
 
 # Maps the code of each custom unit to its recorded number of decimals.
@@ -17,7 +17,6 @@ Units = Mapping[str, int]
 NO_UNITS: Final[Units] = MappingProxyType({})
 # The decimals of these codes cannot be set. XXX means "no currency", and raftpay's internal records use it.
 FIXED: Final = frozenset({*EXPONENTS, "XXX"})
-_KIND: Final = "unit/"
 
 
 def decimals_of(currency: str, units: Units) -> int:
@@ -27,8 +26,10 @@ def decimals_of(currency: str, units: Units) -> int:
 
 def units_in(settings: Mapping[str, bytes], codes: Iterable[str] | None = None) -> dict[str, int]:
     """Return the decimals of the custom units in the ledger's settings, limited to `codes` if that is given."""
-    keys = settings if codes is None else settings.keys() & {_KIND + code for code in codes}
-    return {key.removeprefix(_KIND): int(settings[key]) for key in sorted(keys) if key.startswith(_KIND)}
+    keys = settings if codes is None else settings.keys() & {UNIT_SETTINGS + code for code in codes}
+    return {
+        key.removeprefix(UNIT_SETTINGS): int(settings[key]) for key in sorted(keys) if key.startswith(UNIT_SETTINGS)
+    }
 
 
 def setting_of(code: str, decimals: int) -> SetSetting:
@@ -40,7 +41,7 @@ def setting_of(code: str, decimals: int) -> SetSetting:
         raise AmountError(f"found {code!r}, expected 1 to 12 of A-Z 0-9 . _ -")
     if code in FIXED:
         raise AmountError(f"ISO 4217 fixes the decimals of {code}: for a finer unit use another code, such as {code}.6")
-    return SetSetting(_KIND + code, b"%d" % decimals, expected=b"")
+    return SetSetting(UNIT_SETTINGS + code, b"%d" % decimals, expected=b"")
 
 
 def check_agree(given: Units, recorded: Units) -> None:

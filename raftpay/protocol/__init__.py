@@ -15,6 +15,7 @@ from msgspec import Meta
 from raftpay.indicators import Samples
 from raftpay.ledger import AccountRecord, BalanceRecord, ChangePage, Page, Receipt, TransactionRecord, TransferRecord
 from raftpay.ledger import CurrencyTotals as CurrencyTotals
+from raftpay.ledger.audit import AuditSubject
 from raftpay.ledger.change_feed import PackedPage
 from raftpay.ledger.reports import PeriodLock, SumPart
 from raftpay.protocol.recovery import EpochInfo as EpochInfo
@@ -203,6 +204,12 @@ class Operations:
         list[ResultNumber],
         Role.READER,
         "The result that spent each id (`id_already_failed`); 0 if unknown.",
+    )
+    audit_subjects = Query(
+        LookupRequest,
+        list[AuditSubject | None],
+        Role.READER,
+        "What the audit event of each id changed; null if that was not recorded.",
     )
     account_transfers = Scan(
         HistoryRequest, Page[TransferRecord], Role.READER, "A page of the transfers of one account."

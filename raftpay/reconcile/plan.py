@@ -14,6 +14,7 @@ from raftpay.ledger import (
     Change,
     TransferRecord,
 )
+from raftpay.ledger.audit import AuditSubject
 from raftpay.ledger.types import Step
 from raftpay.reconcile.comparison import (
     LedgerReader,
@@ -25,6 +26,8 @@ class LiveLedger(LedgerReader, Protocol):
     """Lists the methods of the new cluster's `Client` that are needed to make and send a plan."""
 
     def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
+
+    def audit_subjects(self, ids: Sequence[str], /) -> list[AuditSubject | None]: ...
 
     def changes(self, after: str, /, *, follow: bool) -> Iterator[Change]: ...
 

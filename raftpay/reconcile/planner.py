@@ -35,7 +35,6 @@ from raftpay.ledger import (
     CreateTransfers,
     Ledger,
     Operate,
-    OperatorAction,
     SetSetting,
     Transaction,
     TransactionRecord,
@@ -44,8 +43,9 @@ from raftpay.ledger import (
     TransferRecord,
     UpdateAccount,
 )
+from raftpay.ledger.audit import AuditSubject, SubjectKind, audit_id
 from raftpay.ledger.change_feed import Lineages, try_position
-from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, close_period_setting, day_number, day_offset_setting
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, day_number
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
@@ -55,6 +55,16 @@ from raftpay.ledger.system_rows import next_successor_id
 from raftpay.ledger.tables.ledger_tables import IMPORTED
 from raftpay.ledger.types import SpendId, Step
 from raftpay.payments.register import FILES
+from raftpay.reconcile.admin_changes import (
+    ACCOUNT_ACTIONS,
+    Affected,
+    Effect,
+    affected_by,
+    describe,
+    effect_of,
+    is_admin_change,
+    subjects_of,
+)
 from raftpay.reconcile.comparison import (
     CAPTURED_SINCE,
     REPEATED_TOO_LATE,
@@ -69,11 +79,6 @@ from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanOptions, PlanVerdic
 
 # Lookups ask for at most this many records, which fit into one reply even with the largest metadata.
 _ASKED_MAX: Final = 400
-_ACTIONS: Final = {
-    "account.frozen": OperatorAction.FREEZE,
-    "account.unfrozen": OperatorAction.UNFREEZE,
-    "account.limit_set": OperatorAction.SET_OVERDRAFT_LIMIT,
-}
 # The summary counts a transfer under the first of these flags that it has.
 _KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", ADJUST: "adjustments", VOID: "voids"}
 REDATED: Final = "moved to today"
@@ -83,7 +88,6 @@ _MISTAKE: Final = "It is a mistake that you named"
 _INCLUDE: Final = "If it should come back, add --include"
 _SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
 
-_Effect = Operate | UpdateAccount | Access | SetSetting
 T = TypeVar("T")
 
 
@@ -181,11 +185,12 @@ class _Planner(LedgerComparison):
         ids = [*{id_: None for record in lost for id_ in (record.id, record.transaction_id) if id_}]
         spent = {id_ for id_, result in _looked_up(self._live.lookup_refusals, ids).items() if result}
         accounts = _looked_up(self._new.lookup_accounts, [event.account_id for event in events if event.account_id])
+        subjects = subjects_of(events, lambda ids: run_slices(self._old.queries.audit_subjects(ids)))
         for unit in units:
             if unit[0].account is not None:
                 yield from self._accounts([event.account for event in unit if event.account], accounts)
             elif unit[0].transfer is None:
-                yield from self._change(unit, accounts.get(unit[0].account_id))
+                yield from self._change(unit, accounts.get(unit[0].account_id), subjects)
             elif self._mistake_filter is None and len(unit) == 1 and _is_back(findings.get(unit[0].transfer.id)):
                 continue
             elif legs := [findings[one.transfer.id] for one in unit if one.transfer and one.transfer.id in findings]:
@@ -229,7 +234,7 @@ class _Planner(LedgerComparison):
     @cached_property
     def _closed(self) -> int:
         """Return the number of the last day that the new ledger has closed since the recovery, or 0."""
-        days = (subject.removeprefix("period ") for subject in self._decided if subject.startswith("period "))
+        days = (one.name for one in self._decided if one.kind == SubjectKind.PERIOD_LOCK)
         return max(map(day_number, map(date.fromisoformat, days)), default=0)
 
     def _of_period(self, item: PlanItem, change: SetSetting) -> PlanItem:
@@ -275,7 +280,7 @@ class _Planner(LedgerComparison):
             "limit_set": now.overdraft_limit != then.overdraft_limit,
             "metadata_set": now.metadata != then.metadata,
         }
-        return any(differs[kind] and f"account.{kind} {now.id}" not in self._decided for kind in differs)
+        return any(differs[kind] and Affected(f"account.{kind}", now.id) not in self._decided for kind in differs)
 
     def _is_mistake(self, id_: str) -> bool:
         return self._mistake_filter is not None and self._mistake_filter.is_mistake(id_)
@@ -283,24 +288,28 @@ class _Planner(LedgerComparison):
     # ---- account changes and audit events
 
     @cached_property
-    def _decided(self) -> dict[str, set[int]]:
-        """Return the times at which each `_subject` was changed in the new ledger. Replayed changes keep their old
-        time."""
-        times: dict[str, set[int]] = {}
-        for event in self._live.changes(f"@{self._since}" if self._since else "start", follow=False):
-            if event.by and (subject := _subject(event)):
-                times.setdefault(subject, set()).add(event.time)
+    def _decided(self) -> dict[Affected, set[int]]:
+        """Return the times at which each thing was changed in the new ledger. Replayed changes keep their old time."""
+        times: dict[Affected, set[int]] = {}
+        events = self._live.changes(f"@{self._since}" if self._since else "start", follow=False)
+        changes = (event for event in events if event.by and is_admin_change(event))
+        while some := list(islice(changes, _ASKED_MAX)):
+            subjects = subjects_of(some, self._live.audit_subjects)
+            for event in some:
+                times.setdefault(affected_by(event, subjects), set()).add(event.time)
         return times
 
-    def _change(self, unit: list[Change], now: AccountRecord | None) -> Iterator[PlanItem]:
-        event, act = unit[0], unit[-1].act
-        times = self._decided.get(_subject(event), set())
+    def _change(
+        self, unit: list[Change], now: AccountRecord | None, subjects: dict[int, AuditSubject]
+    ) -> Iterator[PlanItem]:
+        event, act, affected = unit[0], unit[-1].act, affected_by(unit[0], subjects)
+        times = self._decided.get(affected, set())
         if event.time in times or (not event.by and now is not None and _is_in_force(event, now)):
             return
-        change, name = self._effect(event), event.account_id or _subject(event).partition(" ")[2]
-        ids, kind = [name, *([f"act {event.time}"] if act else [])], "account changes" if event.account_id else "acts"
-        kind = CLOSINGS if act.startswith("close_period ") else kind
-        item = PlanItem(kind, ids, self._step(unit, change), what=act or _described(event))
+        change, name = effect_of(event, subjects, self._old), affected.name
+        ids, kind = [name, *([audit_id(event.time)] if act else [])], "account changes" if event.account_id else "acts"
+        kind = CLOSINGS if affected.kind == SubjectKind.PERIOD_LOCK else kind
+        item = PlanItem(kind, ids, self._step(unit, change), what=act or describe(event))
         if change is None:
             yield PlanItem(kind, ids[-1:], item.step, what=act)
         elif self._is_mistake(name):
@@ -322,32 +331,12 @@ class _Planner(LedgerComparison):
         else:
             yield item.with_verdict(PlanVerdict.LEFT, _SUSPECT)
 
-    def _effect(self, event: Change) -> _Effect | None:
-        """Return the change that repeats an event, or None if only its audit record comes back, as for a member
-        change."""
-        if event.metadata is not None:
-            return UpdateAccount(event.account_id, dict(event.metadata), event.by)
-        if event.account_id:
-            # The limit is always forced. An event does not say whether it was forced originally, and it must hold
-            # either way.
-            action = _ACTIONS[event.kind] if event.overdraft_limit is None else OperatorAction.FORCE_OVERDRAFT_LIMIT
-            return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
-        kind, _, name = _subject(event).partition(" ")
-        if kind == "period":
-            return close_period_setting(date.fromisoformat(name))
-        if kind == "offset":
-            return day_offset_setting(int(event.act.split(" ")[1]))
-        if kind == "unit":
-            return SetSetting(f"unit/{name}", self._old.settings.get(f"unit/{name}", b""), expected=b"")
-        # Replay the token's final state, so that a token that was revoked later is not valid even for a moment.
-        return self._old.access[name] if kind == "access" else None
-
-    def _step(self, unit: list[Change], change: _Effect | None) -> Step:
+    def _step(self, unit: list[Change], change: Effect | None) -> Step:
         last = unit[-1]
         if not last.act:
             assert isinstance(change, Operate | UpdateAccount), "all other changes are audit events"
             return Step(change, last.time)
-        (record,) = self._old.lookup_transfers([f"act {last.time}"])
+        (record,) = self._old.lookup_transfers([audit_id(last.time)])
         assert record is not None, "the event was made from it"
         assert not isinstance(change, UpdateAccount), "an account update is not an audit event"
         return Step(AuditEvent(record.reference.removesuffix(f" {last.act}"), last.act, change), last.time)
@@ -488,7 +477,7 @@ def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
         if (
             unit
             and not unit[-1].is_linked
-            and not (event.act and unit[-1].kind in _ACTIONS and event.time == unit[-1].time)
+            and not (event.act and unit[-1].kind in ACCOUNT_ACTIONS and event.time == unit[-1].time)
         ):
             yield unit
             unit = []
@@ -508,24 +497,6 @@ def _looked_up(lookup: Callable[[Sequence[str]], list[T]], ids: Sequence[str]) -
     return {id_: found for part in _parts(ids) for id_, found in zip(part, lookup(part), strict=True)}
 
 
-def _subject(event: Change) -> str:
-    """Return what an account change or audit event affects, as "KIND NAME". Other events give ""."""
-    if event.act:
-        verb, name = [*event.act.split(" "), ""][:2]
-        if verb == "set_day_offset":
-            return "offset day-offset"
-        return f"{verb.rpartition('_')[2]} {name}"
-    is_change = event.account_id and event.account is None
-    return f"{event.kind.replace('unfrozen', 'frozen')} {event.account_id}" if is_change else ""
-
-
-def _described(event: Change) -> str:
-    if event.kind not in _ACTIONS:
-        return f"update {event.account_id}"
-    limit = "" if event.overdraft_limit is None else f" {event.overdraft_limit}"
-    return f"{_ACTIONS[event.kind].name.lower()} {event.account_id}{limit}"
-
-
 def _is_in_force(event: Change, now: AccountRecord) -> bool:
     """Return whether the account already has the freeze or limit that this event describes.
 
@@ -534,7 +505,7 @@ def _is_in_force(event: Change, now: AccountRecord) -> bool:
     return now.status == "frozen" if event.kind == "account.frozen" else now.overdraft_limit == event.overdraft_limit
 
 
-def _is_revocation(change: _Effect) -> bool:
+def _is_revocation(change: Effect) -> bool:
     return isinstance(change, Access) and not change.role
 
 

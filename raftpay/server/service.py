@@ -368,6 +368,9 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
         _NONE,
         lambda request: len(request.ids),
     ),
+    Operations.audit_subjects: _query(
+        lambda ledger, at, q: ledger.queries.audit_subjects(q.ids, at.prefix), _NONE, lambda request: len(request.ids)
+    ),
     Operations.account_transfers: _query(
         lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
     ),

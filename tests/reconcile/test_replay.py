@@ -74,6 +74,9 @@ class Live:
     def lookup_refusals(self, ids):
         return run_slices(self.ledger.queries.lookup_refusals(ids, None))
 
+    def audit_subjects(self, ids):
+        return run_slices(self.ledger.queries.audit_subjects(ids))
+
     def changes(self, after, *, follow):
         return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
 
@@ -325,7 +328,7 @@ def test_a_ledger_from_before_notes_and_callers_comes_back_as_it_was_in_the_end(
         (Step(CreateTransactions([Transaction("", [PAID])])), MALFORMED),
         (Step(CreateTransfers([PAID], "\0")), MALFORMED),
         (Step(SpendId("x", 1 << 16, 0, "")), MALFORMED),
-        (Step(AuditEvent("eve", "freeze")), MALFORMED),
+        (Step(AuditEvent("eve", "")), MALFORMED),
         (Step(AuditEvent("eve", "set x", SetSetting("recovery/replayed", b"x"))), MALFORMED),
         (Step(UpdateAccount("ann", {"a": "b"}), TIME_MAX + 1), AHEAD),
     ],

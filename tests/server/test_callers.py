@@ -33,6 +33,7 @@ READING = WATCHING | {
     "report_relay",
     "lookup_transactions",
     "lookup_refusals",
+    "audit_subjects",
 }
 MAY = {
     Role.MONITOR: WATCHING,

@@ -15,8 +15,8 @@ from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.config import name_complaint
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.ledger import AUDIT_ACCOUNT, AccountQuery, TransferRecord
+from raftpay.ledger.audit import AuditRecord
 from raftpay.ledger.fields import is_id
-from raftpay.ledger.query.changes import AuditRecord
 from raftpay.ledger.types import ExtraRight, Right
 from raftpay.protocol import AccessInfo, Role
 from raftpay.storage.ownership import inherit_owner

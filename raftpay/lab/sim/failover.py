@@ -37,6 +37,7 @@ from raftpay.lab.sim.object_store import EVERYONE
 from raftpay.lab.sim.settings import client_address
 from raftpay.lab.sim.workload import Workload
 from raftpay.ledger import AUDIT_ACCOUNT, QUERY_LIMIT_MAX, Ledger, TransferQuery
+from raftpay.ledger.audit import AuditRecord
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.types import Account
 from raftpay.protocol import EpochInfo
@@ -368,9 +369,12 @@ class SimStandby:
                 is_kept = now is not None and now.timestamp == then.timestamp
                 if now is None:
                     lost.add(then.id)
-                # An audit event carries the timestamp of the previous entry, so its own time has to be read from its
-                # id.
-                time = int(then.id.split()[1]) if then.debit_account == AUDIT_ACCOUNT else then.timestamp
+                # An audit event carries the timestamp of the previous entry, and has its own time in its id.
+                time = (
+                    AuditRecord.of(then.id, then.reference).time
+                    if then.debit_account == AUDIT_ACCOUNT
+                    else then.timestamp
+                )
                 if is_kept != (time <= self.epoch.time):
                     raise self._trace.violated(
                         "a standby has what was paid before the time that it names",

@@ -16,9 +16,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftpay.ledger.audit import AuditRecord
 from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, TransferColumns
 from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
+from raftpay.ledger.legacy_audit_text import try_account_action
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
 from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
@@ -27,7 +29,7 @@ from raftpay.ledger.sealed_history import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.system_rows import NoteKind, has_successor, note_details
 from raftpay.ledger.tables.ledger_tables import LedgerTables
-from raftpay.ledger.types import AUDIT_ACCOUNT, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
+from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX, AccountFlag, TransferFlag
 
 # These limits bound the work between two yields and for one page, even if the reader may see few of the events.
 EVENTS_PER_SLICE: Final = 500
@@ -65,32 +67,6 @@ CHANGE_KINDS: Final = (
     "transaction.made",
     "admin.acted",
 )
-_VERBS: Final = {
-    "freeze": NoteKind.FREEZE,
-    "unfreeze": NoteKind.UNFREEZE,
-    "set_overdraft_limit": NoteKind.OVERDRAFT_LIMIT,
-}
-# Audit records begin with the caller's name. This is the only name that contains spaces.
-_NAMELESS: Final = "a program on this machine "
-
-
-class AuditRecord(NamedTuple):
-    """An entry of the audit log: when an admin action happened, who did it, and its description."""
-
-    time: int
-    by: str
-    what: str
-
-    @classmethod
-    def of(cls, id_: str, reference: str) -> "AuditRecord":
-        by, _, what = reference.replace(_NAMELESS, f"{LOCAL_CALLER} ", 1).partition(" ")
-        return cls(int(id_.partition(" ")[2]), by, what)
-
-    @property
-    def account_id(self) -> str:
-        """Return the id of the account that this action froze, unfroze or set a limit on, or "" for other actions."""
-        words = self.what.split(" ")
-        return words[1] if words[0] in _VERBS else ""
 
 
 class _Chains(NamedTuple):
@@ -261,7 +237,8 @@ class ChangeFeed:
             named, time = max(row.ledger_row.debit, row.ledger_row.credit), row.ledger_row.timestamp
             if accounts.ids[row.ledger_row.debit] == AUDIT_ACCOUNT:
                 audit = AuditRecord.of(row.ledger_row.id, row.ledger_row.reference)
-                named, time = max(named, accounts.rows.get(audit.account_id, 0)), audit.time
+                action = try_account_action(audit.what)
+                named, time = max(named, accounts.rows.get(action.account_id, 0) if action else 0), audit.time
             if account <= named or (is_dated and accounts.created_at[account] < time):
                 return True
         return False
@@ -483,11 +460,11 @@ class _Page:
         change = Change(move.sequence, move.cursor, "admin.acted", audit.time, audit.by, act=audit.what)
         # Since command version 4, a separate note row reports the change to the account, so it is not repeated here.
         v4_start = self._changes._v4_start
-        if not audit.account_id or (v4_start is not None and row.row >= v4_start.row):
+        action = try_account_action(audit.what) if v4_start is None or row.row < v4_start.row else None
+        if action is None:
             return None if self._prefix else change
-        verb, account_id, *limit = audit.what.split(" ")
+        kind, account_id, limit = _NOTE_KINDS[action.kind], action.account_id, action.overdraft_limit
         if not is_shown(account_id, self._prefix):
             return None
-        currency, value = self._accounts.currencies[self._accounts.rows[account_id]], int(limit[0]) if limit else None
-        kind = _NOTE_KINDS[_VERBS[verb]]
-        return replace(change, kind=kind, account_id=account_id, currency=currency, overdraft_limit=value, act="")
+        currency = self._accounts.currencies[self._accounts.rows[account_id]]
+        return replace(change, kind=kind, account_id=account_id, currency=currency, overdraft_limit=limit, act="")

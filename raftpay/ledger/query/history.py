@@ -14,6 +14,7 @@ from typing import Final
 from msgspec import structs
 
 from raftpay.errors import StorageError
+from raftpay.ledger.audit import audit_id
 from raftpay.ledger.query.recent_history import RecentHistory, search
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
@@ -444,7 +445,7 @@ def ids_named_by(command: Command) -> Sequence[str]:
     steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
     requests = [*command.requests, *(step.request for step in steps)]
     others = [request.id for request in requests if isinstance(request, SpendId)]
-    others += [f"act {step.time}" for step in steps if isinstance(step.request, AuditEvent)]
+    others += [audit_id(step.time) for step in steps if isinstance(step.request, AuditEvent)]
     batches = [request.events for request in requests if isinstance(request, CreateTransfers)]
     events = list(chain.from_iterable(batches))
     transactions = (request.events for request in requests if isinstance(request, CreateTransactions))

@@ -12,6 +12,7 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
+from raftpay.ledger.audit import AuditSubject, try_stored_subject
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
@@ -47,7 +48,7 @@ from raftpay.ledger.system_rows import hold_id, is_successor, note_details
 from raftpay.ledger.tables.holds import STATUS_NAMES
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import trial_balance
-from raftpay.ledger.types import TIME_MAX
+from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX
 
 # One page may scan this many rows and return this many transfers. Each limit is a few milliseconds of work.
 ROWS_PER_PAGE_MAX: Final = 16_384
@@ -233,6 +234,20 @@ class Queries:
             yield from self._status.complete(sent, records)
             if record := transaction_of(note.ledger_row, legs, [*records.values()], prefix):
                 found[record.id] = keep(replace(record, legs=[leg for leg in record.legs if not leg.is_successor]))
+        return list(map(found.get, ids))
+
+    def audit_subjects(self, ids: Sequence[str], prefix: str = "") -> Slices[list[AuditSubject | None]]:
+        """Return the subject of the audit row with each id, or None if there is no such row or it has only text.
+
+        A caller who is limited to an account `prefix` may not read the audit log, and gets None throughout.
+        """
+        found, audit_account = dict[str, AuditSubject | None](), self._tables.accounts.rows.get(AUDIT_ACCOUNT)
+
+        def take(row: LedgerRow) -> None:
+            if row.debit == audit_account and row.flags != NOTE and not prefix:
+                found[row.id] = try_stored_subject(row.metadata)
+
+        yield from self._history.visit(ids, take)
         return list(map(found.get, ids))
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
@@ -476,10 +491,11 @@ class Queries:
 
     def record_of(self, ledger_row: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
         accounts = self._tables.accounts
+        debit_account = accounts.ids[ledger_row.debit]
         # Positional arguments are faster than keywords here.
         return SentRecord(
             ledger_row.id,
-            accounts.ids[ledger_row.debit],
+            debit_account,
             accounts.ids[ledger_row.credit],
             ledger_row.amount,
             accounts.currencies[ledger_row.debit],
@@ -490,7 +506,7 @@ class Queries:
             ledger_row.timeout_s,
             ledger_row.timestamp,
             status,
-            decode_metadata(ledger_row.metadata),
+            {} if debit_account == AUDIT_ACCOUNT else decode_metadata(ledger_row.metadata),
             ledger_row.caller,
             ledger_row.transaction_id,
             date_of(ledger_row.value_date) if ledger_row.value_date else None,

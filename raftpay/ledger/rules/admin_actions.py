@@ -4,14 +4,15 @@ This module also writes the audit log. ledger.py calls it.
 Since command version 4, each change to an account adds a note row (system_rows.py).
 
 The audit log is an account, so it is stored and queried like any other. Each audit event is a transfer of amount 0,
-whose reference says who did what. The log's account and transfer ids contain a space, which no request may use, so
-nobody else can write there.
+whose reference says who did what (audit.py). The log's account and transfer ids contain a space, which no request may
+use, so nobody else can write there.
 """
 
 from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.ledger.audit import audit_id, subject_metadata, subject_of
 from raftpay.ledger.days import PERIOD_SETTINGS
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_amount, is_valid_metadata
 from raftpay.ledger.internal_accounts import NO_CURRENCY
@@ -22,6 +23,7 @@ from raftpay.ledger.tables.accounts import FROZEN, LIMITS_DEBITS, Accounts
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import (
     AUDIT_ACCOUNT,
+    AUDIT_SUBJECTS_VERSION,
     BACKDATE_RIGHT_VERSION,
     Access,
     Account,
@@ -101,7 +103,7 @@ def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
 _OTHER_SIDE: Final = "raftpay people"
 
 
-def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int) -> Result:
+def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, version: int) -> Result:
     """Apply an admin action and write it to the audit log, or return why not. `time` is in nanoseconds."""
     if isinstance(request.change, Access):
         known = tables.access.get(request.change.name)
@@ -122,7 +124,7 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int) -> R
             return refusal
     elif isinstance(request.change, Operate) and (result := operate(tables, request.change, time)):
         return result
-    _record(tables, request, time)
+    record_audit_event(tables, request, time, version)
     return OperatorResult.DONE
 
 
@@ -147,7 +149,7 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
         tables.settings.put("access/withholds", b"yes")
 
 
-def _record(tables: LedgerTables, request: AuditEvent, time: int) -> None:
+def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, version: int) -> None:
     """Append the event to the audit log, with its real time in the transfer's id.
 
     The transfer takes the timestamp of the previous row. With a later timestamp, the older accounts and transfers of
@@ -158,7 +160,9 @@ def _record(tables: LedgerTables, request: AuditEvent, time: int) -> None:
     for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
         if account_id not in accounts.rows:
             tables.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
-    entry = Transfer(f"act {time}", AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=f"{request.by} {request.what}")
+    line = f"{request.by} {request.what}"
+    subject = subject_metadata(subject_of(request)) if version >= AUDIT_SUBJECTS_VERSION else None
+    entry = Transfer(audit_id(time), AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=line, metadata=subject)
     tables.enter(
         entry,
         debit=accounts.rows[AUDIT_ACCOUNT],

@@ -23,12 +23,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.ledger.audit import audit_id
 from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of, day_number
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
 from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID, LedgerRow
 from raftpay.ledger.rules.accounts import AccountOpener
-from raftpay.ledger.rules.admin_actions import apply_audit_event, operate, update_account
+from raftpay.ledger.rules.admin_actions import apply_audit_event, operate, record_audit_event, update_account
 from raftpay.ledger.rules.batches import LINKED, EventCreator, EventT
 from raftpay.ledger.rules.transactions import TransactionCreator
 from raftpay.ledger.rules.transfer_validation import BALANCING
@@ -38,9 +39,11 @@ from raftpay.ledger.tables.holds import expiry_of
 from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
 from raftpay.ledger.tables.settings import note_redated
 from raftpay.ledger.types import (
+    AUDIT_SUBJECTS_VERSION,
     ID_LENGTH_MAX,
     LEGS_MAX,
     NET_REFUNDS_VERSION,
+    UNIT_SETTINGS,
     Account,
     AuditEvent,
     CreateAccounts,
@@ -85,16 +88,16 @@ def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) 
     if used:
         tables.settings.put(_LAST_REPLAY, b"%d" % time)
         tables.begin_request(request.by)
-        _record_audit_event(tables, AuditEvent(request.by, f"reconcile {used} events"), time)
+        _record_once(tables, AuditEvent(request.by, f"reconcile {used} events"), time, version)
     return results
 
 
-def _record_audit_event(tables: LedgerTables, event: AuditEvent, time: int) -> None:
-    if tables.transfers.find(f"act {time}") is None:
-        apply_audit_event(tables, replace(event, change=None), time)
+def _record_once(tables: LedgerTables, event: AuditEvent, time: int, version: int) -> None:
+    if tables.transfers.find(audit_id(time)) is None:
+        record_audit_event(tables, event, time, version)
 
 
-def _is_well_formed(step: Step) -> bool:
+def _is_well_formed(step: Step, version: int) -> bool:
     """Check the form of a step. For ordinary requests, the server or the batch rules make these checks."""
     request = step.request
     if len(request.by) > ID_LENGTH_MAX or not (request.by.isascii() and request.by.isprintable()):
@@ -107,13 +110,13 @@ def _is_well_formed(step: Step) -> bool:
         )
     if isinstance(request, SpendId):
         return is_id(request.id) and request.result < len(_R) and request.place <= LEGS_MAX
-    if (
-        isinstance(request, AuditEvent)
-        and isinstance(request.change, SetSetting)
-        and not _is_replayable(request.change)
-    ):
+    if not isinstance(request, AuditEvent):
+        return True
+    if isinstance(request.change, SetSetting) and not _is_replayable(request.change):
         return False
-    return not isinstance(request, AuditEvent) or (" " in request.what and len(request.what) <= _AUDIT_TEXT_LENGTH_MAX)
+    # Older command versions refuse a description of one word, such as "finish_upgrade".
+    has_words = bool(request.what) if version >= AUDIT_SUBJECTS_VERSION else " " in request.what
+    return has_words and len(request.what) <= _AUDIT_TEXT_LENGTH_MAX
 
 
 def _is_replayable(change: SetSetting) -> bool:
@@ -123,7 +126,7 @@ def _is_replayable(change: SetSetting) -> bool:
     """
     if change.key.startswith(PERIOD_SETTINGS):
         return True
-    return change.key.startswith("unit/") and change.value.isdigit() and len(change.value) <= 2
+    return change.key.startswith(UNIT_SETTINGS) and change.value.isdigit() and len(change.value) <= 2
 
 
 class _Replayer:
@@ -134,7 +137,7 @@ class _Replayer:
         self._transactions = _Transactions(tables, self._transfers)
 
     def take(self, step: Step, time: int) -> int:
-        if not _is_well_formed(step):
+        if not _is_well_formed(step, self._transfers.version):
             return MALFORMED
         if step.time >= time:
             return AHEAD
@@ -190,11 +193,11 @@ class _Replayer:
                 return update_account(tables, replace(request, metadata=removed | request.metadata), step.time)
             case SpendId() if tables.transfers.find(request.id) is None:
                 tables.record_failure(request.id, request.result, request.place)
-            case AuditEvent() if tables.transfers.find(f"act {step.time}") is None:
-                if result := apply_audit_event(tables, request, step.time):
+            case AuditEvent() if tables.transfers.find(audit_id(step.time)) is None:
+                if result := apply_audit_event(tables, request, step.time, self._transfers.version):
                     return result
                 # Record the audit event even if its change no longer has any effect.
-                _record_audit_event(tables, request, step.time)
+                _record_once(tables, request, step.time, self._transfers.version)
         return CREATED
 
 

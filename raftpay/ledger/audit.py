@@ -1,0 +1,86 @@
+"""Describes the rows of the audit log, which rules/admin_actions.py writes.
+
+A row's reference is a line for people: the caller's name, and a description of the action. Since command version 6 the
+row also has an `AuditSubject`, which says the same for programs. Recovery and SQL read only the subject, so a
+description may be reworded. For the rows of older command versions, see legacy_audit_text.py.
+
+The subject is stored in the row's metadata column, but is no metadata of the transfer: queries and exports omit it.
+"""
+
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from raftpay.ledger.days import CLOSED_SETTING, OFFSET_SETTING, date_of
+from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.types import LOCAL_CALLER, UNIT_SETTINGS, Access, AuditEvent, SetSetting
+
+SUBJECT_KEY: Final = "audit subject"
+# A reference begins with the caller's name. This is the only name that contains spaces.
+_NAMELESS: Final = "a program on this machine "
+
+
+class AuditRecord(NamedTuple):
+    """An entry of the audit log: when an admin action happened, who did it, and its description."""
+
+    time: int
+    by: str
+    what: str
+
+    @classmethod
+    def of(cls, id_: str, reference: str) -> "AuditRecord":
+        by, _, what = reference.replace(_NAMELESS, f"{LOCAL_CALLER} ", 1).partition(" ")
+        return cls(int(id_.partition(" ")[2]), by, what)
+
+
+def audit_id(time: int) -> str:
+    """Return the id of the row that records the admin action of this time."""
+    return f"act {time}"
+
+
+class SubjectKind(StrEnum):
+    """Says what an admin action changed. The values are stored, and must never change."""
+
+    ACCESS = "access"
+    UNIT = "unit"
+    PERIOD_LOCK = "period_lock"
+    DAY_OFFSET = "day_offset"
+    OTHER = "other"
+    """The action changed an account, which has its own note row, or something that only concerns its cluster."""
+
+
+class AuditSubject(Struct, frozen=True):
+    """Says what an admin action changed in the ledger, in a form that does not depend on its description."""
+
+    kind: SubjectKind
+    # The name in the access list, the code of the unit, or the last closed day in ISO format. Otherwise it is "".
+    name: str = ""
+    # The decimals of the unit, or the offset of the ledger's days in minutes. Otherwise it is 0.
+    value: int = 0
+
+
+def subject_of(event: AuditEvent) -> AuditSubject:
+    """Return the subject of an admin action that the rules have accepted."""
+    change = event.change
+    if isinstance(change, Access):
+        return AuditSubject(SubjectKind.ACCESS, change.name)
+    if isinstance(change, SetSetting) and change.value:
+        if change.key == CLOSED_SETTING:
+            return AuditSubject(SubjectKind.PERIOD_LOCK, date_of(int(change.value)).isoformat())
+        if change.key == OFFSET_SETTING:
+            return AuditSubject(SubjectKind.DAY_OFFSET, value=int(change.value))
+        if change.key.startswith(UNIT_SETTINGS) and change.value.isdigit():
+            return AuditSubject(SubjectKind.UNIT, change.key.removeprefix(UNIT_SETTINGS), int(change.value))
+    return AuditSubject(SubjectKind.OTHER)
+
+
+def subject_metadata(subject: AuditSubject) -> dict[str, str]:
+    """Return the metadata that stores a subject. Digests depend on this encoding, so it must never change."""
+    return {SUBJECT_KEY: msgspec.json.encode(subject).decode()}
+
+
+def try_stored_subject(metadata: str) -> AuditSubject | None:
+    """Return the subject in an audit row's metadata column, or None if the row is from before command version 6."""
+    return msgspec.json.decode(decode_metadata(metadata)[SUBJECT_KEY], type=AuditSubject) if metadata else None

@@ -1,0 +1,89 @@
+"""Says what an account change or an admin action affected, and how to repeat it. planner.py decides whether to.
+
+Everything here follows from structured records: note rows, and the subjects of audit rows (ledger/audit.py).
+"""
+
+from collections.abc import Callable, Sequence
+from datetime import date
+from typing import Final, NamedTuple
+
+from raftpay.errors import Rejected
+from raftpay.ledger import Access, Change, Ledger, Operate, OperatorAction, SetSetting, UpdateAccount
+from raftpay.ledger.audit import AuditSubject, SubjectKind, audit_id
+from raftpay.ledger.days import close_period_setting, day_offset_setting
+from raftpay.ledger.legacy_audit_text import subject_in_text
+from raftpay.ledger.types import UNIT_SETTINGS
+
+ACCOUNT_ACTIONS: Final = {
+    "account.frozen": OperatorAction.FREEZE,
+    "account.unfrozen": OperatorAction.UNFREEZE,
+    "account.limit_set": OperatorAction.SET_OVERDRAFT_LIMIT,
+}
+
+Effect = Operate | UpdateAccount | Access | SetSetting
+
+
+class Affected(NamedTuple):
+    """Identifies something that an operator can change. Of two changes to the same thing, the later one stands."""
+
+    # The kind of the account's event, or the SubjectKind of an admin action.
+    kind: str
+    # The name by which --include, --skip and --mistake refer to it.
+    name: str
+
+
+def subjects_of(
+    events: Sequence[Change], lookup: Callable[[Sequence[str]], list[AuditSubject | None]]
+) -> dict[int, AuditSubject]:
+    """Return the subject of each admin action among these events, by its time. `lookup` reads the events' ledger."""
+    actions = [event for event in events if event.act]
+    try:
+        stored = lookup([audit_id(event.time) for event in actions]) if actions else []
+    except Rejected as error:
+        # Nodes of an older release do not know the query, and their ledger has only text.
+        if error.code != "unsupported":
+            raise
+        stored = [None] * len(actions)
+    return {event.time: found or subject_in_text(event.act) for event, found in zip(actions, stored, strict=True)}
+
+
+def is_admin_change(event: Change) -> bool:
+    return bool(event.act or (event.account_id and event.account is None))
+
+
+def affected_by(event: Change, subjects: dict[int, AuditSubject]) -> Affected:
+    if not event.act:
+        return Affected("account.frozen" if event.kind == "account.unfrozen" else event.kind, event.account_id)
+    subject = subjects[event.time]
+    return Affected(subject.kind, "day-offset" if subject.kind is SubjectKind.DAY_OFFSET else subject.name)
+
+
+def effect_of(event: Change, subjects: dict[int, AuditSubject], old: Ledger) -> Effect | None:
+    """Return the change that repeats an event, or None if only its audit row comes back, as for a member change."""
+    if event.metadata is not None:
+        return UpdateAccount(event.account_id, dict(event.metadata), event.by)
+    if event.account_id:
+        # The limit is always forced. An event does not say whether it was forced originally, and it must hold either
+        # way.
+        action = ACCOUNT_ACTIONS[event.kind] if event.overdraft_limit is None else OperatorAction.FORCE_OVERDRAFT_LIMIT
+        return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
+    subject = subjects[event.time]
+    match subject.kind:
+        case SubjectKind.PERIOD_LOCK:
+            return close_period_setting(date.fromisoformat(subject.name))
+        case SubjectKind.DAY_OFFSET:
+            return day_offset_setting(subject.value)
+        case SubjectKind.UNIT:
+            return SetSetting(UNIT_SETTINGS + subject.name, b"%d" % subject.value, expected=b"")
+        case SubjectKind.ACCESS:
+            # Replay the token's final state, so that a token that was revoked later is not valid even for a moment.
+            return old.access[subject.name]
+    return None
+
+
+def describe(event: Change) -> str:
+    """Describe a change to an account that has no audit row."""
+    if event.kind not in ACCOUNT_ACTIONS:
+        return f"update {event.account_id}"
+    limit = "" if event.overdraft_limit is None else f" {event.overdraft_limit}"
+    return f"{ACCOUNT_ACTIONS[event.kind].name.lower()} {event.account_id}{limit}"

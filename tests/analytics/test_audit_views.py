@@ -1,0 +1,51 @@
+"""The views `units` and `period` follow from the audit log, whichever release wrote it."""
+
+from datetime import date
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raftpay.analytics.sql import run_sql
+from raftpay.history.archive import Archive
+from raftpay.history.chain_reader import ChainReader
+from raftpay.history.queries import SealedFiles
+from raftpay.ledger import (
+    AUDIT_ACCOUNT,
+    AccountQuery,
+    AuditEvent,
+    Command,
+    CreateAccounts,
+    Ledger,
+    Page,
+    TransferRecord,
+)
+from raftpay.ledger.slices import run_slices
+from raftpay.storage.disk import RealDisk
+from tests.history.histories import STORE, run
+from tests.reconcile.test_admin_changes import ACTIONS, DAY_NS
+from tests.reconcile.test_replay import ACCOUNTS, SIZES
+
+pytestmark = pytest.mark.usefixtures("outside_programs")
+
+
+@pytest.mark.parametrize(("version", "wording"), [(5, {}), (6, {"what": "set_unit GOLD 3"})])
+def test_sealed_audit_rows_give_units_and_periods_and_show_no_metadata(version, wording, tmp_path):
+    archive = Archive.open(RealDisk(tmp_path), "pay-1", STORE)
+    ledger = Ledger(SealedFiles(archive), sizes=SIZES)
+    actions = [replace(one, **wording) for one in ACTIONS]
+    for request in [CreateAccounts(ACCOUNTS), *actions, *[AuditEvent("eve", "hand_over n2")] * 20]:
+        ledger.apply(Command(ledger.time + 10 * DAY_NS, [request]), version=version)
+        for segment in ledger.segments():
+            run(archive.seal(segment.rows()))
+            ledger.drop_before(segment.number + 1)
+    reply = run_slices(ledger.queries.account_reply(AccountQuery(AUDIT_ACCOUNT), with_balances=False))
+    sent = msgspec.msgpack.decode(msgspec.msgpack.encode(reply), type=Page[TransferRecord])
+    archive.close()
+
+    def rows(query):
+        return list(run_sql(tmp_path, ChainReader(RealDisk(tmp_path), STORE).manifests("pay-1"), query).rows)
+
+    assert (rows("FROM units"), rows("FROM period")) == ([("USDC", 6)], [(date(1970, 1, 5), -120)])
+    assert rows("SELECT DISTINCT metadata::TEXT FROM transfers") == [("{}",)]
+    assert [record.metadata for record in sent.items] == [{}] * 28
