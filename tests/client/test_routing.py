@@ -17,7 +17,7 @@ def round_in_vain(retry_state: RetryState) -> float:
 
 def two_seekers() -> list[RetryState]:
     router = Router(["127.0.0.1:7201"], Random(1))
-    retry_states = [RetryState("create_transfers", RetryKind.ONCE, router, wants_leader=True) for _ in range(2)]
+    retry_states = [RetryState("create_transfers", RetryKind.IDEMPOTENT, router, wants_leader=True) for _ in range(2)]
     for retry_state in retry_states:
         round_in_vain(retry_state)
     return retry_states

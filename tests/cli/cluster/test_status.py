@@ -146,7 +146,7 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
     ],
 )
 def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, follower, code, said, monkeypatch) -> None:
-    found = status("n1", is_ready=True, has_quorum=True, **leader), status("n2", **follower)
+    found = status("n1", leader="n1", is_ready=True, has_quorum=True, **leader), status("n2", **follower)
     view = ClusterSurvey(
         [SurveyedNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found], found[0], None
     )
