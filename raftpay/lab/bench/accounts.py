@@ -14,9 +14,9 @@ from raftpay.ledger.internal_accounts import BENCH_PREFIX, TEST_CURRENCY
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 PREFIX: Final = BENCH_PREFIX
-# ISO 4217 reserves this currency code for tests, so a trial balance shows the benchmark on a separate line.
+# ISO 4217 reserves this currency code for tests. It keeps the benchmark's amounts out of the totals of real currencies.
 CURRENCY: Final = TEST_CURRENCY
-# The realistic loads of shapes.py use these heavily contended accounts. EMPTY has no funds, so its debits always fail.
+# Card payments and sales concentrate on these few accounts. EMPTY never has funds, so every debit of it is refused.
 PLATFORM: Final = f"{PREFIX}platform"
 FEES: Final = f"{PREFIX}fees"
 MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
@@ -32,7 +32,6 @@ def account_id(number: int) -> str:
 
 
 async def open_accounts(client: AsyncClient, count: int) -> None:
-    """Open `count` numbered benchmark accounts, skipping those that exist. Raises Rejected if the ledger refuses."""
     await open_missing(client, [Account(account_id(number), CURRENCY) for number in range(count)])
 
 
@@ -45,7 +44,7 @@ async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None
     try:
         opened = await client.create_accounts(missing)
     except Rejected as error:
-        # A token that is limited to these accounts can use them but cannot open them, because they allow overdrafts.
+        # These accounts allow overdrafts, and a token that is limited to an id prefix cannot open such accounts.
         raise Rejected(
             f"the first bench needs the role payer for all accounts: it opens {PREFIX}… ({error})"
         ) from error
@@ -54,16 +53,16 @@ async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None
 
 
 async def settle(client: AsyncClient) -> int:
-    """Return all benchmark balances to zero, even after a killed run, and return the number of transfers needed."""
+    """Move money until every benchmark account has a balance of zero. Return how many transfers that took."""
     accounts = await _accounts(client)
-    # All balances together are zero, so the first account is at zero once the others are.
+    # Every other account is settled against this one. The balances add up to zero, so this one ends at zero too.
     first = account_id(0)
     back = []
     for one in accounts:
         balance = one.credits_posted - one.debits_posted
         if balance and one.id != first:
             debit, credit = (one.id, first) if balance > 0 else (first, one.id)
-            # The id is derived from the balance, so if two benchmarks end at once, the transfer takes effect only once.
+            # Two benchmarks that end at the same time compute the same id, so the ledger makes this transfer only once.
             id_ = f"{one.id}:{one.debits_posted}:{one.credits_posted}"
             back.append(Transfer(id_, debit, credit, abs(balance)))
     for _, refused in (await client.create_transfers(back)).refused() if back else ():

@@ -1,7 +1,7 @@
 """Compares two benchmark results, and tells real differences from random noise. The module does no I/O.
 
-Each run is cut into equal periods, and the scatter between the periods estimates the error of the whole run's figure.
-This estimate does not cover conditions that change between two runs, such as other work on the machines.
+To estimate the noise, each run is cut into ten equal periods, and the metric is computed for each period. The estimate
+ignores conditions that differ between the two runs, such as other work on the machines.
 """
 
 import math
@@ -15,9 +15,9 @@ from raftpay.lab.bench.results import BenchResult, LoadResult, TimeSlice
 from raftpay.lab.charts.histogram import merged, percentile_ms
 
 _PERIODS: Final = 10
-# With fewer periods than this, the scatter cannot be estimated.
+# A metric's noise is estimated only if at least this many of the run's periods have a value for it.
 _PERIODS_MIN: Final = 4
-# A change counts as real if it exceeds this many standard errors, which chance does once in a hundred times.
+# A change counts as real if it exceeds this many standard errors. Chance alone exceeds that in 1% of comparisons.
 _ERRORS: Final = 2.6
 
 

@@ -30,10 +30,9 @@ from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 PAYERS: Final = 64
-# A request has left the client after this many seconds, so preparing the next batch no longer delays it.
+# The next batch is built this many seconds after a batch is handed to the client, so as not to delay the sending.
 _SENDING_S: Final = 0.002
-# At most this many realistic batches are built before a load starts. Small batches are slow to build, and slower still
-# to send.
+# At most this many batches of mixed payments are built before a load starts, because many small ones take long.
 _READY_MAX: Final = 500
 
 
@@ -43,7 +42,7 @@ class Load:
 
     name: str
     title: str
-    # The number of calls in flight at once.
+    # The number of payers. A payer is a task that sends one call at a time.
     payers: int = 1
     # The number of transfers in each call.
     batch: int = 1
@@ -51,7 +50,7 @@ class Load:
     is_apart: bool = False
     # If true, the payers look up accounts instead of creating transfers.
     is_reading: bool = False
-    # The mix of payments in each batch (see shapes.py), or None for plain transfers with short ids.
+    # Which kinds of payment each batch contains (see shapes.py), or None for plain transfers with short ids.
     shape: Shape | None = field(default=None, hash=False)
     # If true, the payers send the requests of a wallet application (see wallet.py).
     is_wallet: bool = False
@@ -80,7 +79,7 @@ LOADS: Final = {
         Load("mixed", "mixed payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MIXED),
     )
 }
-# The wallet load is not among the default loads, so it runs only if the user names it.
+# This load is not in LOADS, the default set, so it runs only if the user asks for it by name.
 WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
 
 
@@ -97,13 +96,13 @@ class TransferSource:
 
 
 class _Supply:
-    """A queue of realistic batches for one payer. The first `ready` batches are built in advance."""
+    """Hands out the batches that one task sends. The first `ready` batches are built before the load starts."""
 
     def __init__(self, source: Iterator[ShapedBatch], ready: int) -> None:
         self._source, self._ready = source, deque(itertools.islice(source, ready))
 
     def take(self) -> ShapedBatch:
-        """Return the next batch. Once the prebuilt batches run out, build the following one while the cluster works."""
+        """Return the next batch. If that empties the queue, build another while the cluster handles this one."""
         self._fill()
         if len(self._ready) == 1:
             asyncio.get_running_loop().call_later(_SENDING_S, self._fill)
@@ -127,8 +126,7 @@ class MeasuredLoad(LoadGenerator):
         """Return how many transfers this load has added to the ledger."""
 
     async def run(self) -> CallRecorder:
-        """Run the load until time is up and all calls are answered. Raises Rejected if the nodes refuse it
-        permanently."""
+        """Send calls until time is up, and await their answers. Raises Rejected if a retry cannot help."""
         await self._generate()
         for planned_s in self._schedule.missed():
             self.record.give_up(planned_s)
@@ -147,9 +145,9 @@ class MeasuredLoad(LoadGenerator):
 class BenchPayers(MeasuredLoad):
     """Sends the transfers or account lookups of one benchmark load.
 
-    `calls_per_s` is the total call rate; with None, each payer calls again as soon as it has its answer. Up to
-    `made_before` transfers, of about 200 bytes each, are built before the load starts, because building them later
-    takes CPU time from the load and from nodes on the same cores.
+    `calls_per_s` is the call rate of all sending tasks together. With None, each task calls again as soon as it has its
+    answer. Up to `made_before` transfers (about 200 bytes each) are built before the load starts. Building them during
+    the load would take CPU time from the client, and from nodes on the same machine.
     """
 
     def __init__(
@@ -185,7 +183,7 @@ class BenchPayers(MeasuredLoad):
             began_s = await self._schedule.turn()
             if began_s is None:
                 return None
-            # The first attempt is inlined here, so that it adds as little overhead as possible to the measurement.
+            # Make the first attempt without the retry helper, whose overhead would add to the measured latency.
             try:
                 self.record.note(began_s, await call(client, transfers))
             except (NotCommitted, OutcomeUnknown) as error:
@@ -201,14 +199,13 @@ class BenchPayers(MeasuredLoad):
             if not await self._run_to_completion(self._create_checked, client, last, began_s):
                 return
         if last is not None:
-            # If voiding the last holds fails, they expire on their own.
+            # Void the holds that the last batch left open. A failure is harmless, because the holds will expire.
             with suppress(NotCommitted, OutcomeUnknown):
                 voided = await self._create_checked(client, last.closing())
                 self.record.done_in_all += voided
 
     async def _create_checked(self, client: AsyncClient, batch: ShapedBatch) -> int:
-        """Send a batch, check its results, and return how many transfers it created, not counting refusals or
-        repeats."""
+        """Send a batch, record any unexpected results, and return how many new transfers the ledger created."""
         numbers = (await client.create_transfers(batch.transfers)).numbers
         wrong = wrong_results(numbers, batch.expected)
         self.record.wrong_results.update(f"{found.wire_name} instead of {due.wire_name}" for found, due in wrong)
@@ -223,5 +220,5 @@ class BenchPayers(MeasuredLoad):
         return len(transfers) - len(refused)
 
     async def _read(self, client: AsyncClient, transfers: list[Transfer]) -> int:
-        """Look up the accounts that the transfers would have debited."""
+        """Look up the debit account of each transfer, and return the number of lookups. No transfer is sent."""
         return len(await client.lookup_accounts([transfer.debit_account for transfer in transfers]))

@@ -1,7 +1,7 @@
 """Records the latencies and outcomes of a benchmark's calls, and defines the format of its result file.
 
-Calls are counted by slice of time in histograms, so a long run needs little memory. The field names of the Structs are
-part of the file format: add new fields, but never rename one.
+A run keeps one latency histogram for each short interval, not every call, so a long run needs little memory. The field
+names of the Structs are part of the file format: add new fields, but never rename one.
 """
 
 from collections import Counter
@@ -47,19 +47,19 @@ class CallRecorder:
         self._clock = schedule.clock
         self._begin_s = self._last_s = schedule.begin_s
         self.slice_s = bucket_for(schedule.end_s - schedule.begin_s, buckets_max=_SLICES_MAX)
-        # The calls by time of their answer. The first slice starts when the warm-up ends.
+        # Each call is counted in the slice in which its answer arrived. Slice 0 starts when the warm-up ends.
         self.slices: list[TimeSlice] = []
         # Counts the errors and refusals by name.
         self.errors: Counter[str] = Counter()
-        # Counts the results that a correct ledger would not give. Intended refusals are not among them.
+        # Counts the results that differ from the expected ones. A refusal that the load provokes is expected.
         self.wrong_results: Counter[str] = Counter()
-        # Counts the calls that were abandoned at the end or never sent. Their waiting time counts as latency.
+        # Counts the calls that were still unsent or unanswered when the run ended. Their wait counts as latency.
         self.unanswered = 0
         # Counts the transfers created or accounts read, including those of the warm-up.
         self.done_in_all = 0
 
     def note(self, began_s: float, done: int) -> None:
-        """Record that a call which started at `began_s` has just ended, after completing `done` items."""
+        """Record a call that began at `began_s` and ended now. `done` is how many transfers or reads it completed."""
         self.done_in_all += done
         if began_s >= self._begin_s:
             self._last_s = self._clock()
@@ -111,7 +111,7 @@ class NodeUse(Struct, frozen=True):
 
 
 class LoadResult(Struct, frozen=True, kw_only=True):
-    """The measurements of one load. Fields that share a name with those of `Load` or `CallRecorder` mean the same."""
+    """The measurements of one load. `Load` and `CallRecorder` document the fields that have no comment here."""
 
     load: str
     title: str
@@ -130,9 +130,8 @@ class LoadResult(Struct, frozen=True, kw_only=True):
     unanswered: int
     # The resource use of each node that ran throughout the load and reports its usage.
     nodes: list[NodeUse]
-    # The CPU time of the benchmark process itself, without the time to prebuild batches.
+    # The CPU time that the benchmark's own process used during the load. Batches built in advance are not included.
     client_processor_s: float
-    # The leader changes that were seen during the load.
     leaders: list[ChartMark]
     slice_s: float
     slices: list[TimeSlice]
@@ -144,7 +143,6 @@ class BenchResult(Struct, frozen=True, kw_only=True):
 
     cluster_id: str
     version: str
-    # The number of nodes in the cluster.
     members: int
     accounts: int
     runs: list[LoadResult]

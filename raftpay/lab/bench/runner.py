@@ -17,16 +17,16 @@ from raftpay.lab.charts.timeline import ChartMark, MarkKind
 from raftpay.lab.drills.load import LoadTarget
 
 _STATUS_TIMEOUT_S: Final = 1.0
-# The cluster's status is polled at this interval, so a leader change may be noticed this late.
+# The benchmark checks for a new leader at this interval, so a recorded leader change can be this much too late.
 _WATCH_EVERY_S: Final = 0.1
 
 
 class Bench:
     """Runs a list of loads against one cluster, one after another, for `seconds` each.
 
-    `per_s` limits the transfers per second, and `on_load` is called as each load starts. If `on_rejected` is given, a
-    realistic load that the caller may not send is reported to it and skipped. That happens with a limited token, which
-    can neither open the merchant accounts nor reverse a transfer.
+    `per_s` limits the transfers per second, and `on_load` is called as each load starts. A token that is limited to
+    some accounts cannot run the loads that have a `shape`, which open accounts and reverse transfers. If `on_rejected`
+    is given, the benchmark calls it for such a load and continues, instead of raising Rejected.
     """
 
     def __init__(
@@ -52,8 +52,7 @@ class Bench:
             self._payers.stop()
 
     async def run(self) -> BenchResult:
-        """Run all loads and return their measurements. Raises ClientError if the cluster accepts no transfers
-        at all."""
+        """Run all loads and return their measurements. Raises ClientError if the cluster takes no transfers."""
         async with self._place.client() as client:
             status, members = await client.status(), (await client.members()).members
             await open_accounts(client, self._accounts)
@@ -75,7 +74,8 @@ class Bench:
                 made += await settle(client)
                 is_settled = await are_settled(client)
             except ClientError:
-                is_settled = False  # Return the measurements anyway. The next benchmark will reset the balances.
+                # Resetting the balances failed, but the measurements are still valid. The next benchmark resets them.
+                is_settled = False
         return BenchResult(
             cluster_id=status.cluster_id,
             version=status.version,
@@ -145,8 +145,7 @@ async def _ask(client: AsyncClient, addresses: Sequence[str]) -> dict[str, NodeS
 
 
 def _used(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> Iterator[NodeUse]:
-    """Yield the resources that each node used between two status reports, skipping nodes that were down or
-    restarted."""
+    """Yield each node's resource use between `before` and `after`. Nodes that were down or restarted are skipped."""
     for name, now in after.items():
         then = before.get(name)
         if then is None or then.usage is None or now.usage is None:
@@ -171,7 +170,6 @@ class _Leaders:
         self.marks: list[ChartMark] = []
 
     async def watch(self, client: AsyncClient) -> None:
-        """Poll the cluster for leader changes until this task is cancelled."""
         while True:
             with contextlib.suppress(ClientError):
                 self.see(await client.status(deadline_s=_STATUS_TIMEOUT_S))

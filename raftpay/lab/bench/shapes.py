@@ -1,8 +1,8 @@
 """Generates realistic batches for the benchmark, with UUIDs as ids, references, hot accounts and some refusals.
 
 A "shape" is a mix of business cases, such as card payments or marketplace sales. Each batch comes with the results that
-a correct ledger gives, which depend only on the previous batch and not on timing or other payers. Batches are built
-column by column, so that building one costs far less than applying it.
+a correct ledger must return. Those results depend only on the previous batch, not on timing or on other clients. Random
+values are drawn in advance, so that building a batch takes far less time than the ledger needs to apply it.
 """
 
 import itertools
@@ -15,12 +15,12 @@ from typing import Final
 from raftpay.lab.bench.accounts import EMPTY, FEES, MERCHANTS, PLATFORM, account_id
 from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
 
-# The timeout of holds that the next batch posts or voids. It runs out only if the benchmark is killed.
+# Most holds are posted or voided by the next batch. They reach this timeout only if the benchmark is killed.
 HOLD_TIMEOUT_S: Final = 900
 # The timeout of holds that are deliberately left to expire.
 EXPIRY_S: Final = 1
-# The random account pairs repeat after this many. That is more than a history segment holds, so the repetition does not
-# make sealing a segment unrealistically cheap.
+# The benchmark cycles through this many random account pairs. That is more than the transfers in one file of the
+# ledger's history, because repeated pairs within a file would make it unrealistically cheap to write.
 DRAWN_MIN: Final = 200_003
 
 _F: Final = TransferFlag
@@ -46,7 +46,7 @@ class ShapedBatch:
     """The transfers of one call, together with the results that a correct ledger gives for them."""
 
     transfers: list[Transfer]
-    # The expected result number of each transfer.
+    # One byte for each transfer: the number of the CreateTransferResult that it must get.
     expected: bytes
     # The holds in this batch that the next batch will post or void.
     holds: Sequence[Transfer] = ()
@@ -58,9 +58,9 @@ class ShapedBatch:
 
 
 def drawn_sides(rng: random.Random, accounts: int, count: int) -> tuple[Iterator[str], Iterator[str]]:
-    """Return endless iterators of debit and credit accounts, in which the two sides of a pair always differ.
+    """Return two endless iterators of account ids, for the debit side and the credit side. No account pays itself.
 
-    The pairs repeat after `count`, because drawing a new pair takes longer than applying a transfer.
+    The iterators cycle through `count` random pairs, because drawing a new pair takes longer than applying a transfer.
     """
     names = [account_id(number) for number in range(accounts)]
     debits, distances = rng.choices(range(accounts), k=count), rng.choices(range(1, accounts), k=count)
@@ -81,12 +81,12 @@ class OrderSource:
         )
 
     def take(self, count: int) -> Iterator[tuple[str, str, str, str, int, str]]:
-        """Return the next `count` orders, each as a tuple that starts with a new UUID."""
+        """Return `count` orders, each as (new UUID, customer, other customer, merchant, amount, reference)."""
         return zip(random_uuids(count), *self._columns, strict=False)
 
 
 def _settle(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
-    """Return transfers that post or void these holds. Each names both accounts, as a limited token requires."""
+    """Return transfers that post or void these holds. They name the accounts, which account-limited tokens must."""
     return [
         Transfer(id_, hold.debit_account, hold.credit_account, None, 0, flag, "", "", hold.id)
         for id_, hold in zip(random_uuids(len(holds)), holds, strict=True)
@@ -106,8 +106,7 @@ def _holds(timeout_s: int, payer: str = "") -> Callable[[OrderSource, int], list
 
 
 def _sales(fee_payer: str) -> Callable[[OrderSource, int], list[Transfer]]:
-    """Return a builder of sales. Each is a chain of three transfers: buyer to platform, platform to seller, and
-    a fee."""
+    """Return a function that builds sales: linked transfers from buyer to platform, to seller, and for the fee."""
     flag = _F.LINKED
 
     def make(orders: OrderSource, count: int) -> list[Transfer]:
@@ -143,17 +142,17 @@ def _reversals(payments: Sequence[Transfer]) -> list[Transfer]:
 class PaymentCase:
     """One kind of business event in a realistic load, such as a sale or a declined card payment."""
 
-    # Builds the transfers for a given number of such events.
+    # A function that builds the transfers for a given number of occurrences of this case.
     make: Callable[[OrderSource, int], list[Transfer]]
-    # The expected results of one event's transfers, which stay adjacent in the batch.
+    # The expected result of each transfer of one occurrence. Those transfers stay next to each other in the batch.
     results: tuple[CreateTransferResult, ...] = (_R.CREATED,)
-    # Builds one follow-up transfer for each transfer of the previous batch, such as the capture of a hold.
+    # Given this case's transfers in one batch, builds a follow-up for each (such as a capture) for the next batch.
     then: Callable[[Sequence[Transfer]], list[Transfer]] | None = None
     then_result: CreateTransferResult = _R.CREATED
 
     @property
     def size(self) -> int:
-        """Return how many transfers one such event adds to each batch, including its follow-up."""
+        """Return how many transfers one occurrence of this case needs, including its follow-up transfer."""
         return len(self.results) + (self.then is not None)
 
 
@@ -181,10 +180,10 @@ MIXED: Final[Shape] = {
 
 
 def batches(shape: Shape, size: int, orders: OrderSource) -> Iterator[ShapedBatch]:
-    """Yield an endless series of batches of `size` transfers, with the cases of `shape` in random order.
+    """Yield endless batches of `size` transfers, with the cases of `shape` in random order.
 
-    Send each batch only after the previous one is answered. The first batch is shorter if the shape has follow-up
-    transfers.
+    A batch can refer to the previous one, for example to capture its holds, so send it only after that one is answered.
+    The first batch has no such follow-up transfers, and so can be shorter.
     """
     counts = {case: size * percent // 100 // case.size for case, percent in shape.items()}
     counts[PAYMENT] = size - sum(count * case.size for case, count in counts.items())
@@ -202,7 +201,10 @@ def batches(shape: Shape, size: int, orders: OrderSource) -> Iterator[ShapedBatc
 
 
 def _shuffled(runs: Sequence[bytes]) -> tuple[list[int], bytes]:
-    """Shuffle the groups of results in `runs`, keeping each group together. Return the new order and its results."""
+    """Shuffle a batch, but keep related transfers adjacent. Each item of `runs` is the results of one such group.
+
+    Return the transfers' original indexes in the new order, and their expected results in that order.
+    """
     places = [range(end - len(run), end) for run, end in zip(runs, itertools.accumulate(map(len, runs)), strict=True)]
     random.Random(1).shuffle(places)
     order, results = list(itertools.chain.from_iterable(places)), b"".join(runs)

@@ -1,6 +1,6 @@
 """A benchmark load that imitates a wallet application: it reads balances and history, and makes holds and purchases.
 
-Every answer is checked. Each payer has its own customers, so it knows what their balances and latest payments must be.
+Every answer is checked. No two tasks share a customer, so each task can predict its customers' balances and history.
 """
 
 import itertools
@@ -59,10 +59,10 @@ class NativeBackend:
 class WalletStep(NamedTuple):
     """One request in a customer's visit to the wallet application."""
 
-    # Sends the request, and returns what was wrong with the answer, or "".
+    # A function that sends the request and checks the answer. It returns a description of the mismatch, or "".
     call: Callable[[], Awaitable[str]]
     transfers: int = 0
-    # If true, the request is sent even after time is up, so that no hold stays open.
+    # True for the capture of a hold. It is sent even after the run's time is up, so that no hold stays open.
     is_owed: bool = False
 
 
@@ -71,7 +71,7 @@ class Visit:
 
     def __init__(self, entrance: WalletBackend, customer: str) -> None:
         self._entrance, self._customer = entrance, customer
-        # The balance and the history that the next reads must return. Each is None until it is first read.
+        # The balance and history that the ledger is expected to return next. Each is None until its first read.
         self._balance: int | None = None
         self._history: RecentTransfers | None = None
 
@@ -120,7 +120,7 @@ class WalletCustomers(MeasuredLoad):
     ) -> None:
         self._opening: AbstractAsyncContextManager[WalletBackend | None] = nullcontext()
         if load.gateway:
-            # This import is slow, so it happens before the timed schedule starts.
+            # Import here, before the load's clock starts, because loading the HTTP library is slow.
             from raftpay.lab.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
 
             self._opening = gateway_at(load.gateway, place)
@@ -145,7 +145,7 @@ class WalletCustomers(MeasuredLoad):
         for step in itertools.chain.from_iterable(visits):
             began_s = await self._schedule.turn()
             if began_s is None and step.is_owed:
-                # If this last capture fails, the hold expires on its own.
+                # Time is up, but the customer's hold still needs its capture. If that fails, the hold will expire.
                 with suppress(NotCommitted, OutcomeUnknown):
                     await self._take(client, step)
             if began_s is None or not await self._run_to_completion(self._take, client, step, began_s):

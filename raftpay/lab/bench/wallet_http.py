@@ -33,9 +33,9 @@ class HttpBackend:
             reply = await self._send("PUT", f"holds/{event.id}", {**_leg(event), "timeout_s": event.timeout_s})
         return str(reply["code"]) if "happened" in reply else ""
 
-    # Any: the reply is arbitrary JSON
+    # The return type is Any because the reply can be any JSON.
     async def _send(self, method: str, path: str, body: object = None, key: str = "") -> Any:
-        """Send one request, and return its JSON reply. A write that the ledger refuses returns its problem document."""
+        """Send one request, and return its JSON reply. If the ledger refuses a write, return the error body."""
         url, headers = f"{self._url}/v1/{path}", {"Idempotency-Key": key} if key else None
         try:
             async with self._session.request(method, url, json=body, headers=headers) as reply:

@@ -103,7 +103,7 @@ def _colours(colours: dict[str, str]) -> str:
     rules = [f".{name} {{ fill: {colours[name]}; }}" for name in ("page", "ink", "quiet")]
     rules += [f".{name} {{ stroke: {colours[name]}; }}" for name in ("grid", "axis")]
     rules += [f".area {{ fill: {colours['bar']}; }} .outline {{ stroke: {colours['bar']}; }}"]
-    # A gap's label may overlap the bars, so an outline in the background colour keeps it legible.
+    # The label of an outage can overlap the bars, so it gets an outline in the background colour to stay legible.
     rules += [f".silence, .band, .gap-name {{ fill: {colours['gap']}; }} .gap-name {{ stroke: {colours['page']}; }}"]
     rules += [
         f".mark.{kind} {{ stroke: {colours[kind]}; }} .label.{kind} {{ fill: {colours[kind]}; }}"
@@ -113,5 +113,5 @@ def _colours(colours: dict[str, str]) -> str:
 
 
 def text_at(x: float, y: float, text: str, kind: str, anchor: str) -> str:
-    """Return an SVG text element. `kind` holds its CSS classes, and `anchor` is "start", "middle" or "end"."""
+    """Return an SVG text element. `kind` is its CSS class attribute, and `anchor` is "start", "middle" or "end"."""
     return f'<text class="{kind}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{escape(text)}</text>'

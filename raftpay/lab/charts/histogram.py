@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-# Maps a bucket number to its count of calls. Bucket 0 ends at one microsecond, and each next one ends 1.1% later.
+# Maps a bucket number to its count of calls. Bucket 0 ends at 1 microsecond, and each limit is 1.1% above the last.
 Latencies = dict[int, int]
 _STEPS_PER_DOUBLING: Final = 64
 
@@ -27,7 +27,7 @@ def merged(parts: Iterable[Mapping[int, int]]) -> Latencies:
 
 
 def percentile_ms(latencies: Mapping[int, int], share: float) -> float | None:
-    """Return the latency that at least `share` (0 to 1) of the calls did not exceed, or None if there are no calls."""
+    """Return a latency percentile in milliseconds (`share` 0.99 gives p99), or None if there are no calls."""
     wanted = math.ceil(share * sum(latencies.values()))
     seen = 0
     for step in sorted(latencies):

@@ -1,7 +1,7 @@
 """Draws a benchmark's latencies as an SVG file, with one row for each load.
 
-A row shows the latencies over time, and their distribution beside that. Both share a logarithmic axis of milliseconds,
-because a pause of the cluster is a hundred times as long as a normal payment.
+Each row has two plots: latency over time, and the distribution of latencies. The latency axis is logarithmic, because a
+call during a cluster pause takes about a hundred times as long as a normal call.
 """
 
 import math
@@ -45,7 +45,7 @@ class LatencyRow:
 
     @property
     def silences(self) -> list[TimeSpan]:
-        """Return the periods without any answer that last more than twice the p90 latency, and so are real pauses."""
+        """Return the cluster's pauses: periods without any answer that last more than twice the p90 latency."""
         found: list[TimeSpan] = []
         for number, latencies in enumerate(self.slices):
             if not latencies:
@@ -73,7 +73,6 @@ class _Frame:
 
 
 def render_latencies(rows: Sequence[LatencyRow], *, title: str) -> str:
-    """Return the latency chart as the text of a complete SVG file."""
     parts = [head(title, _SUBTITLE, height=_TOP + _ROW * len(rows))]
     for number, row in enumerate(rows):
         parts.extend(_row(row, _TOP + number * _ROW))
@@ -104,7 +103,7 @@ def _axes(frame: _Frame, row: LatencyRow, scale: Sequence[float]) -> list[str]:
     for latency_ms in scale:
         y, kind = frame.y(latency_ms), "axis" if latency_ms == scale[0] else "grid"
         parts.append(f'<line class="{kind}" x1="{_LEFT}" y1="{y:.1f}" x2="{_SHARES_RIGHT}" y2="{y:.1f}"/>')
-        # On an axis that spans several powers of ten, label only the powers, or the labels would crowd.
+        # A long axis gets labels only at powers of ten, so that the labels do not crowd each other.
         if len(scale) <= 8 or f"{latency_ms:e}".startswith("1.0"):
             label = seconds_label(latency_ms / 1000) if latency_ms >= 1000 else f"{latency_ms:g} ms"
             parts.append(text_at(_LEFT - 10, y + 4, label, "tick quiet", "end"))
@@ -152,7 +151,7 @@ def _marks(frame: _Frame, row: LatencyRow) -> list[str]:
 
 
 def _shares(frame: _Frame, total: Latencies) -> list[str]:
-    """Draw the latency distribution and label its percentiles. Bars are logarithmic, so that rare slow calls show."""
+    """Draw the latency histogram and label its percentiles. Bar lengths are logarithmic, to keep rare calls visible."""
     bars: dict[int, int] = {}
     for step, calls in total.items():
         place = int((frame.bottom - frame.y(milliseconds(step))) / _BAR)

@@ -1,6 +1,6 @@
 """Draws throughput over time as text for a terminal, in Unicode block characters or in plain ASCII.
 
-Each line is a list of pieces tagged with an `Ink`, which the command line turns into colours.
+Each line is a list of text pieces. Each piece has an `Ink`, a style name that the command line maps to a colour.
 """
 
 import math
@@ -73,14 +73,14 @@ def draw(
 
 
 def _columns_of_marks(series: Series, marks: Sequence[ChartMark]) -> dict[int, ChartMark]:
-    """Assign each mark to a column. Two marks in one bucket go side by side, the later one to the right if possible."""
+    """Give each event marker its own column, as near as possible to the column of its time."""
     last = len(series.counts) - 1
     placed: dict[int, ChartMark] = {}
     for mark in sorted(marks, key=lambda mark: mark.at_s):
         wanted = min(max(0, int(mark.at_s / series.bucket_s)), last)
         free = [column for column in range(last + 1) if column not in placed]
         if free:
-            # Take the nearest free column, and prefer the right one in a tie.
+            # Of two equally near columns, take the right-hand one, so that the markers stay in time order.
             placed[min(free, key=lambda column: (abs(column - wanted), -column))] = mark
     return placed
 
@@ -95,9 +95,9 @@ def _mark_row(marked: dict[int, ChartMark], columns: int) -> InkedLine:
 def _bar_row(
     series: Series, marked: dict[int, ChartMark], top: float, rate_ticks: list[float], *, height: int
 ) -> InkedLine:
-    """Return one row of the chart's bars, whose upper edge stands for the rate `top`."""
+    """Return one text line of the bars. `top` is the payment rate at the upper edge of that line."""
     row_rate = rate_ticks[-1] / height
-    # A label goes to the row whose upper edge is nearest to it.
+    # Show an axis label on this line if its value is within half a line of the line's upper edge.
     label = next((rate_label(tick) for tick in rate_ticks[1:] if abs(tick - top) <= row_rate / 2 - 1e-9), None)
     axis = (label or "").rjust(_LABEL_COLUMNS - 1) + " " + ("│" if label is None else "┤")
     cells = []
@@ -112,7 +112,7 @@ def _bar_row(
 
 
 def _cell(rate: float, bottom: float, row_rate: float) -> str:
-    """Return the block character that shows `rate` in a cell covering `bottom` to `bottom + row_rate`."""
+    """Return the block character for the part of a bar of height `rate` between `bottom` and `bottom + row_rate`."""
     if rate <= bottom:
         return " "
     # Round up, so that even the lowest throughput is visible.
@@ -155,5 +155,5 @@ def _legend(marks: Sequence[ChartMark], width: int) -> list[InkedLine]:
 
 
 def _joined(cells: Sequence[Inked]) -> InkedLine:
-    """Merge adjacent cells that have the same ink into one piece of text."""
+    """Merge adjacent characters that have the same style into one piece of text."""
     return [Inked("".join(cell.text for cell in run), ink) for ink, run in groupby(cells, key=lambda cell: cell.ink)]

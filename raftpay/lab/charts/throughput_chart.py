@@ -14,7 +14,7 @@ HEIGHT: Final = 460
 _LEFT: Final = 78
 _RIGHT: Final = WIDTH - 28
 _BOTTOM: Final = HEIGHT - 58
-# The title and subtitle end at this height in pixels. The rows of event labels follow, and then the plot.
+# The pixels reserved at the top of the chart for the title and subtitle.
 _HEAD: Final = 74
 _LABEL_ROW: Final = 19
 _BAND: Final = 24
@@ -29,9 +29,9 @@ class PlacedLabel(NamedTuple):
     mark: ChartMark
     x: float
     text: str
-    # The row of the label above the plot, where 0 is nearest to the plot.
+    # Labels are stacked in rows above the plot. Row 0 is the lowest.
     row: int
-    # Whether the label is to the left of its vertical line.
+    # Whether the label is to the left of the vertical line that marks the event.
     is_left: bool
 
 
@@ -63,7 +63,7 @@ def render(
     """Return the throughput chart as the text of a complete SVG file.
 
     `silence` is the outage to shade, if any. Each of `bands` becomes a row below the plot, and needs a short name.
-    `since` says what happened at 0 s, and `unit` labels the vertical axis.
+    `since` completes the time axis's caption "seconds since …", and `unit` is the caption of the vertical axis.
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
     labels = place_labels(marks, lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
@@ -83,10 +83,11 @@ def render(
 
 
 def place_labels(marks: Sequence[ChartMark], x_of: Callable[[float], float]) -> list[PlacedLabel]:
-    """Choose a side and a row for each mark's label, so that no label covers another label or its line.
+    """Position the label of each event, so that it overlaps no other label and no other event's vertical line.
 
-    A line runs from its label down to the plot, through all lower rows. So a label must sit above the rows of all marks
-    whose lines it spans. Labels go to the right of their line, except near the right edge.
+    Labels are stacked in rows above the plot, and a line runs from each label down to the plot. A label that would
+    cross another event's line is therefore put in a higher row than that event's label. A label goes to the right of
+    its own line, except near the chart's right edge.
     """
     ordered = sorted(marks, key=lambda mark: mark.at_s)
     texts = [f"{mark.label} · {mark.at_s:.2f} s" for mark in ordered]
@@ -155,7 +156,7 @@ def _gap_name(frame: PlotFrame, silence: TimeSpan) -> str:
     name = f"{silence.length_s * 1000:.0f} ms"
     if len(name) * _CHARACTER + 4 <= right - left:
         return text_at((left + right) / 2, frame.top + 18, name, "gap-name", "middle")
-    # The shaded gap is too narrow to hold its label, so the label goes beside it.
+    # The shaded outage is narrower than its label, so the label goes to the right of it.
     return text_at(right + 5, frame.top + 18, f"← {name}", "gap-name", "start")
 
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-# Smaller buckets would show single batches rather than throughput.
+# The narrowest time bucket of a throughput chart. Narrower ones would show single batches rather than a rate.
 BUCKET_MIN_S: Final = 0.05
 _BUCKET_STEPS: Final = (1.0, 1.2, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)
 
@@ -30,8 +30,6 @@ class Ack:
 
 
 class TimeSpan(Struct, frozen=True):
-    """A period of time; its length may be 0."""
-
     start_s: float
     end_s: float
 
@@ -99,36 +97,36 @@ def longest_gap(acks: Sequence[Ack]) -> TimeSpan | None:
 
 
 def gap_around(acks: Sequence[Ack], span: TimeSpan) -> TimeSpan | None:
-    """Return the longest period without an acknowledgement that overlaps `span`. `acks` must be sorted by time."""
+    """Of the gaps between acknowledgements that overlap `span`, return the longest. `acks` must be sorted by time."""
     first = bisect_right(acks, span.start_s, key=lambda ack: ack.at_s)
     end = bisect_left(acks, span.end_s, key=lambda ack: ack.at_s)
     return longest_gap(acks[max(0, first - 1) : end + 1])
 
 
 def failover_gap(acks: Sequence[Ack], *, killed_s: float, elected_s: float) -> TimeSpan | None:
-    """Return the outage that killing the leader caused: the longest gap that overlaps the time from kill to election.
+    """Return the outage of a failover: the longest gap between acknowledgements that overlaps `killed_s`..`elected_s`.
 
-    Answers of the killed leader may still be in flight when it dies, so the gap can start after the kill. Without
-    earlier acknowledgements the gap starts at 0. The result is None if nothing was acknowledged after the election.
+    The gap can start after the kill, because the dead leader's last answers may still be in flight. If nothing was
+    acknowledged before the kill, a gap starts at time 0. Return None if nothing was acknowledged after the election.
     """
     begin = [Ack(0.0, 0, 0.0)] if all(ack.at_s > killed_s for ack in acks) else []
     touching = [gap for gap in gaps([*begin, *acks]) if gap.end_s > killed_s and gap.start_s <= elected_s]
     longest = max(touching, key=lambda gap: gap.length_s, default=None)
-    # Late answers from the old leader do not count as a recovery.
+    # The outage has ended only if something was acknowledged after the election.
     if longest is None or all(ack.at_s < elected_s for ack in acks):
         return None
     return longest
 
 
 def rate(acks: Sequence[Ack], span: TimeSpan) -> float | None:
-    """Return the payments acknowledged per second within `span`, excluding its start, or None if the span is empty."""
+    """Return the payments per second acknowledged after `span` starts and up to its end. None if its length is 0."""
     if span.length_s <= 0:
         return None
     return sum(ack.payments for ack in acks if span.start_s < ack.at_s <= span.end_s) / span.length_s
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """Return the smallest value that at least `share` (0 to 1) of the values do not exceed, or None for no values."""
+    """Return the nearest-rank percentile of the values (`share` 0.99 gives p99), or None if there are none."""
     assert 0.0 < share <= 1.0, share
     if not values:
         return None
@@ -150,7 +148,7 @@ def p50_by_second(acks: Sequence[Ack]) -> list[float | None]:
 
 
 def bucket_for(duration_s: float, *, buckets_max: int) -> float:
-    """Return a round bucket width, at least BUCKET_MIN_S, with which `buckets_max` buckets cover the duration."""
+    """Return a round bucket width, at least BUCKET_MIN_S, that cuts the duration into at most `buckets_max` buckets."""
     needed = max(duration_s / buckets_max, BUCKET_MIN_S)
     power = 10.0 ** math.floor(math.log10(needed))
     # Rounding removes floating-point error, so that widths such as 0.05 and 0.6 come out exactly.

@@ -1,5 +1,4 @@
-"""Implements `raftpay demo`, which pays a file, kills the leader midway, and proves that no payment was lost or
-doubled.
+"""Implements `raftpay demo`: it sends payments, kills the leader midway, and checks that none was lost or doubled.
 
 `runner` runs the steps, `failover` kills and restarts the leader, `proof` compares the ledger with the payment file,
 and `result` computes the figures.

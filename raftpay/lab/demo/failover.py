@@ -1,7 +1,7 @@
 """Kills the leader partway through the demo's payments, restarts it later, and records when each event happened.
 
-This runs in its own thread while payments continue. It polls the nodes to see the election and the catching up, so
-these two moments are recorded a few milliseconds late. All times come from the monotonic clock.
+This runs in its own thread while payments continue. The election and the restarted node's catch-up are detected by
+polling, so their recorded times are a few milliseconds late. All times come from the monotonic clock.
 """
 
 import threading
@@ -48,9 +48,9 @@ class LeaderKiller:
         self._is_abandoned = threading.Event()
 
     def acknowledged(self, total: int) -> None:
-        """Report how many payments are acknowledged so far. From `start_at` on, block until the election is over.
+        """Take note that `total` payments are acknowledged. From `start_at` on, block until a new leader is elected.
 
-        Without that wait, a busy machine could finish paying a small file before the kill, which would prove nothing.
+        Blocking holds back further payments. On a busy machine they could otherwise all finish before the kill.
         """
         if total >= self._kill_at:
             self._is_time_to_kill.set()
@@ -59,13 +59,13 @@ class LeaderKiller:
             self._is_election_over.wait()
 
     def abandon(self) -> None:
-        """Make `run` raise soon, because the payments have ended early."""
+        """Call this if the payments end early. `run` then stops waiting for them, and raises LocalClusterError."""
         self._is_abandoned.set()
         self._is_time_to_kill.set()
         self._is_time_to_start.set()
 
     def run(self) -> FailoverMoments:
-        """Kill the leader and restart it at the right moments, and return the times once that node has caught up.
+        """Kill the leader, restart it, and wait until it has caught up. Return the time of each step.
 
         Raises LocalClusterError if no leader is elected, the node does not come back, or `abandon` was called.
         """

@@ -1,8 +1,7 @@
-"""Checks the demo's outcome by comparing the nodes' ledgers with the payment file alone.
+"""Checks that the nodes' ledgers contain exactly the valid payments of the demo's payment file.
 
-`read_payment_file` parses the file with the csv module, independently of `raftpay pay`, and separates valid lines from
-flawed ones. `observe` reads the nodes without the client library. `prove` compares the two and does no I/O. The check
-trusts nothing that the paying side reported.
+The check is independent of the code that made the payments. `read_payment_file` parses the file with the csv module,
+and `observe` reads the nodes without the client library. `prove` compares the two, and does no I/O.
 """
 
 import csv
@@ -32,16 +31,16 @@ from raftpay.payments.register import FILES
 class ObservedLedger:
     """What the nodes report about their ledgers after the demo's payments."""
 
-    # One node's record for each id in the payment file, in the order of the file.
+    # The result of looking up each id of the payment file on one node, in the order of `PaymentFile.ids`.
     looked_up: Sequence[TransferRecord | None]
-    # The id of every payment that a full scan of that node's ledger found.
+    # The id of every payment found by scanning one node's whole ledger. A doubled id appears twice.
     walked: Sequence[str]
     accounts: Sequence[AccountRecord]
     # The number of transfers that each node reports, by node name.
     counts: Mapping[str, int]
-    # Each node's trial balance, and the nodes' digests at one applied index.
+    # Each node's trial balance, and a digest of its ledger. All digests were taken at the same log index.
     ledger_check: ClusterCheck
-    # The number of bookkeeping transfers in which `raftpay pay` records its files. They move no money.
+    # The number of transfers that `raftpay pay` made only to record which files it has paid. They move no money.
     notes: int = 0
 
 
@@ -60,11 +59,10 @@ class Proof:
 
 @dataclass(frozen=True, slots=True)
 class PaymentFile:
-    """The payment file as the checker reads it, split into valid and flawed lines."""
+    """The lines of the demo's payment file, split into valid ones and ones that the ledger must refuse."""
 
-    # The valid lines, which must be paid.
     lines: list[SentPayment]
-    # Maps the id of each line that must be refused to its flaw.
+    # Maps the id of each invalid line to the part that is invalid: "amount" or "accounts".
     flawed: dict[str, str]
 
     @property
@@ -73,7 +71,7 @@ class PaymentFile:
 
 
 def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
-    """Read the sample's account file and payment file. Every payment must have an id."""
+    """Read the payments, and use the account file to tell valid lines from invalid ones. Every line needs an id."""
     with accounts.open(encoding="utf-8", newline="") as file:
         known = {row["id"] for row in csv.DictReader(file, strict=True)}
     payment_file = PaymentFile([], {})
@@ -93,7 +91,7 @@ def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
 
 
 def read_refused(report: Path | None) -> dict[str, str]:
-    """Read the report of refused lines, and return the result by payment id. `report` is None if there is no report."""
+    """Read the CSV report of refused payments, and return each refusal's reason by payment id. None gives {}."""
     if report is None:
         return {}
     with report.open(encoding="utf-8", newline="") as file:
@@ -104,9 +102,9 @@ def read_refused(report: Path | None) -> dict[str, str]:
 
 
 def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, deadline_s: float) -> ObservedLedger:
-    """Read the ledger from the nodes at `addresses` (by name). Only the node named `asked` is scanned in full.
+    """Read the records of `ids` and all transfers from the node `asked`, and the totals from every node.
 
-    Raises NotCommitted if a node does not answer.
+    `addresses` maps node names to addresses. Raises NotCommitted if a node does not answer.
     """
     node = NodeReader(addresses[asked])
     walked, notes = list[str](), list[str]()
@@ -125,8 +123,8 @@ def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, dea
 def prove(payment_file: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed: int) -> Proof:
     """Compare the observed ledgers with the payment file.
 
-    `refused` gives the result by payment id for the lines reported as refused. `flawed` is the number of lines that
-    were made invalid on purpose.
+    `refused` maps the id of each payment that was reported as refused to the reason. `flawed` is the number of lines
+    that were made invalid on purpose.
     """
     lines = payment_file.lines
     held = dict(zip(payment_file.ids, observed.looked_up, strict=True))
@@ -135,7 +133,7 @@ def prove(payment_file: PaymentFile, refused: Mapping[str, str], observed: Obser
         tally.enter(line, held[line.id])
         tally.count(line)
     lost, altered = tally.missing, tally.altered
-    # A flawed line that reached the ledger also counts as a surplus payment.
+    # Besides ids that occur twice, this lists any transfer that matches no valid line of the file.
     doubled = too_many(observed.walked, known)
     names = dict.fromkeys([*(account.id for account in observed.accounts), *tally.debits, *tally.credits])
     unequal = tally.unequal(names, observed.accounts)

@@ -34,8 +34,6 @@ _BUCKETS_MAX: Final = 120
 
 
 class DemoSetting(Struct, frozen=True):
-    """The options that the demo ran with."""
-
     nodes: int
     payments: int
     accounts: int
@@ -59,7 +57,7 @@ class FailoverTimes(Struct, frozen=True):
     started_s: float
     caught_up_s: float
     paid_s: float
-    # The longest period without an acknowledgement around the kill and the election, or None if there is none.
+    # The outage: the longest gap between acknowledgements that overlaps the time from kill to election, if any.
     silence: TimeSpan | None
 
 
@@ -74,7 +72,7 @@ class Rates(Struct, frozen=True):
 
 
 class Latency(Struct, frozen=True):
-    """Batch latencies in milliseconds, including retries. Batches that waited for the workers to start are left out."""
+    """The latency of the demo's batches in milliseconds, including retries. Batches from startup are left out."""
 
     p50_ms: float | None
     p99_ms: float | None
@@ -122,7 +120,7 @@ class DemoObservations:
 
 
 def conclude(observations: DemoObservations, proof: Proof, ledger_check: ClusterCheck) -> DemoResult:
-    """Compute the demo's result. Time counts from the first acknowledgement, to leave out the workers' startup."""
+    """Compute the demo's result. Times count from the first acknowledgement, to leave out process startup."""
     start_at = min(ack.at_s for ack in observations.acks)
     acks = [Ack(ack.at_s - start_at, ack.payments, ack.latency_s) for ack in observations.acks]
     failover = _failover(observations.moments, acks, start_at)
@@ -197,6 +195,6 @@ def _rates(acks: Sequence[Ack], failover: FailoverTimes) -> Rates:
 
 
 def _latency(acks: Sequence[Ack]) -> Latency:
-    # Skip the batches that were queued before the first answer, because they waited for the workers to start.
+    # Skip batches that began before time 0, the first acknowledgement. Their latency includes process startup.
     latencies = [ack.latency_s * 1000 for ack in acks if ack.at_s - ack.latency_s > 0]
     return Latency(percentile(latencies, 0.5), percentile(latencies, 0.99), max(latencies, default=None))

@@ -1,8 +1,7 @@
-"""Runs `raftpay demo` in a folder of its own: starts a cluster, pays a sample file, kills the leader, and checks the
-ledger.
+"""Runs `raftpay demo`: starts a cluster, sends a file of sample payments, kills the leader, and checks the ledger.
 
-The demo pays through `raftpay.payments`, as `raftpay pay` does, but trusts only the independent checks in proof.py.
-However the demo ends, it leaves no process behind, and it deletes only files that a demo created.
+The demo pays through `raftpay.payments`, as `raftpay pay` does, but trusts only the independent checks in proof.py. It
+always stops the processes that it started, even after an error. It deletes only files that a demo created.
 """
 
 import contextlib
@@ -36,7 +35,7 @@ CLUSTER_NAME: Final = "cluster"
 RESULT_NAME: Final = "result.json"
 PICTURE_NAME: Final = "throughput.svg"
 REFUSED_NAME: Final = "refused.csv"
-# A demo creates these files and folders, including unfinished reports, so the next demo may delete them.
+# The names of all files and folders that a demo can create. The next demo in the same folder deletes only these.
 MADE: Final = (
     CLUSTER_NAME,
     RESULT_NAME,
@@ -49,9 +48,9 @@ MADE: Final = (
 
 @contextlib.contextmanager
 def locked_folder(folder: Path) -> Iterator[Path]:
-    """Create the demo's folder or clear an earlier demo's, and lock it for the duration of the context.
+    """Create the demo's output folder, or delete an earlier demo's files in it. Lock the folder while the block runs.
 
-    Raises ConfigError if another demo is running there, or if the folder has content that no demo created.
+    Raises ConfigError if another demo is running there, or if the folder is not empty and no demo created it.
     """
     marker = folder / MARKER_NAME
     try:
@@ -88,7 +87,7 @@ def clear(folder: Path) -> None:
 
 PAYMENTS_MIN: Final = 300
 PAYMENTS_MAX: Final = 5_000_000
-# Small batches give an acknowledgement every few milliseconds, so that a gap shows an outage and not a slow batch.
+# Batches this small are acknowledged every few milliseconds. A longer gap then means an outage, not a slow batch.
 _BATCH_MAX: Final = 250
 WORKERS_DEFAULT: Final = 2
 # One payment in this many is made invalid on purpose, to show that such lines are refused.
@@ -101,8 +100,6 @@ _CHECK_DEADLINE_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """The options of `raftpay demo`."""
-
     # The output folder, which must be new, empty or from an earlier demo.
     out: Path
     payments: int = 100_000
@@ -121,7 +118,10 @@ class DemoOptions:
 
     @property
     def batch(self) -> int:
-        """Return the payments per request, few enough that the workers never have a third of the file in flight."""
+        """Return the number of payments per request.
+
+        The leader is killed after one third of the file and restarted after two, so less than a third may be in flight.
+        """
         return max(1, min(_BATCH_MAX, self.payments // 3 // (self.workers * BATCHES_PER_WORKER + 1)))
 
 
@@ -130,13 +130,13 @@ class DemoListener:
     """Callbacks through which the demo reports its progress."""
 
     say: Callable[[str], None]
-    # Is called with the number of payments answered so far, and the total number.
+    # A function that is called with the number of payments answered so far, and the total number of payments.
     paid: Callable[[int, int], None]
 
 
 @dataclass(slots=True)
 class _AckCollector:
-    """Records each acknowledged batch, and passes the progress on to the leader killer and the listener."""
+    """Records each acknowledged batch, and reports the running total to the LeaderKiller and the DemoListener."""
 
     total: int
     failover: LeaderKiller
@@ -154,8 +154,7 @@ class _AckCollector:
 def run_demo(options: DemoOptions, listener: DemoListener) -> DemoResult:
     """Run the whole demo, write its result and chart to the output folder, and return the result.
 
-    Raises ConfigError if nothing was started. Before any other RaftpayError is raised, the listener is told where the
-    nodes' logs are.
+    A ConfigError means that no node was started. On any other RaftpayError, `listener` is told where the logs are.
     """
     with locked_folder(options.out) as folder:
         listener.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
@@ -175,7 +174,6 @@ def run_demo(options: DemoOptions, listener: DemoListener) -> DemoResult:
 
 
 def render_chart(result: DemoResult) -> str:
-    """Return the demo's throughput chart as SVG text."""
     count, gap = result.setting.payments, result.longest_gap_ms
     overall = result.payments_per_s.overall or 0.0
     verdict = "ledger balanced · digests equal" if result.is_good else "CHECKS FAILED"
@@ -232,7 +230,7 @@ def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePa
 def _pay(
     options: DemoOptions, listener: DemoListener, cluster: LocalCluster, sample: SamplePaths
 ) -> tuple[_AckCollector, FailoverMoments, Summary]:
-    """Pay the file while the leader is killed and restarted. Return once all is answered and the node has caught up."""
+    """Send the payment file while the leader is killed and restarted. Return once both activities have finished."""
     failover = LeaderKiller(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
     paying = _AckCollector(options.payments, failover, listener)
     orders = PayOptions(
@@ -246,12 +244,12 @@ def _pay(
     )
     with ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-failover") as thread:
         try:
-            # Submit inside the `try`, because Ctrl-C may arrive after the thread starts but before `submit` returns.
+            # Start the thread inside the `try`, so that `finally` stops it even if Ctrl-C interrupts `submit`.
             playing = thread.submit(failover.run)
             summary = pay_file(orders, on_acknowledged=paying.on_acknowledged, on_notice=listener.say)
             if summary.ending != "done":
                 if playing.done():
-                    # Raise the failover thread's error, if it has one, because that explains the failure better.
+                    # If the failover thread failed, raise its error, which is the likely reason that paying stopped.
                     playing.result()
                 raise NotCommitted(f"only {summary.lines} of {options.payments} lines were answered: {summary.trouble}")
             return paying, playing.result(), summary
