@@ -1,8 +1,8 @@
 """Turns what the nodes report into findings: which node is unhealthy, why, and what to do.
 
-`raftpay doctor`, `raftpay status` and the dashboard all show these findings. conditions.py is the table of what can be
-wrong, and diagnosis.py applies the rules and the model. Only doctor.py talks to the nodes. The rest is pure, and
-nothing needs the server's libraries. The backup rule is in this file because the simulator uses it by itself.
+`raftpay doctor`, `raftpay status` and the dashboard all show these findings. conditions.py lists every possible
+problem, and diagnosis.py runs the rules that detect them. Only doctor.py does network I/O, and no module needs the
+server's libraries. The backup check is defined here, because the simulator uses it without the other rules.
 """
 
 from collections.abc import Sequence
@@ -10,18 +10,18 @@ from typing import Final
 
 from raftpay.protocol import NodeStatus, ShippingInfo
 
-# A backup that is further behind than this counts as stalled. Normally it is about a second behind.
+# A backup counts as stalled if it lags the ledger by more than this many seconds. The normal lag is about one second.
 BACKUP_BEHIND_S_MAX: Final = 30.0
 
 
 def best_shipper(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> tuple[str, ShippingInfo, bool] | None:
-    """Pick the node whose report on the backup's age is most reliable. Return None if there is no backup.
+    """Pick the node with the most reliable report on how far the backup lags. Return None if there is no backup.
 
-    The result is the node's name, its report, and whether the node is current enough to know the true age.
+    The result is the node's name, its report, and whether the node is up to date enough to know the true lag.
     """
-    # While the backup task moves between nodes, none claims it, but the leader still knows the backup's age.
+    # Prefer the nodes that are uploading the backup. During a handover no node is, so fall back on the leader.
     shippers = [node for node in nodes if node.shipping and node.shipping.is_shipping] or [leader]
-    # A node that has just started, or whose ledger lags, does not know for how long the backup has been stalled.
+    # A node knows the true lag only if its own ledger is recent, and the backup has caught up since the node started.
     recent = leader.ledger_time - int(BACKUP_BEHIND_S_MAX * 10**9)
     reports = [
         (node.name, node.shipping, node.shipping.has_caught_up and node.ledger_time >= recent)
@@ -41,7 +41,7 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
         return ""
     if leader.shipping is None:
         return f"{leader.name} has no [backup] in its cluster file. Every node needs that section"
-    # Any node's report of damage counts: a node that has taken over the backup may not have read that object yet.
+    # Check every node for reports of backup damage, because the current uploader may not have read the damaged object.
     if damaged := next((name for name, info in backups.items() if info.damage), None):
         return f"a restore would fail. {damaged} reports: {backups[damaged].damage}"
     name, best, is_knowing = best_shipper(leader, nodes) or (leader.name, leader.shipping, False)

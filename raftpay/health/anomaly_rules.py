@@ -1,7 +1,7 @@
 """Health rules that compare the cluster with its usual behaviour: slow nodes, slow payments and unusual refusals.
 
-The decision tree of model.py finds slow nodes and links. Further rules find payments that are slow although no node
-stands out, and reasons for refusals that are much more frequent than in the past.
+The decision tree in model.py finds slow nodes and links. A second rule reports slow payments when no single node is to
+blame. A third reports a reason for refusal that has become much more frequent than before.
 """
 
 from collections import Counter
@@ -15,44 +15,45 @@ from raftpay.health.model import WINDOW_S, DecisionTree, Signals, SignalWindow, 
 from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import SAMPLES_MAX, Sample
 
-# The model's verdict is reported only after it has held this long. The symptoms of a new fault appear in any order, so
-# the first verdict may be wrong.
+# A slow node or link is reported only if the decision tree also blamed it this many seconds ago. The symptoms of a new
+# fault appear in any order, so the tree's first answer can be wrong.
 CONFIRM_S: Final = 2.0
 _NEARLY_SLOW: Final = 2.0
 _LINK_CAUSES: Final = (Cause.SLOW_LINK, Cause.LOSSY_LINK)
-# Payments count as slow if they take _SLOWER_MIN times as long as before, and _LONGER_S_MIN longer, for _SLOW_FOR_S.
+# Payments count as slow if, for the last _SLOW_FOR_S seconds, commits have taken both _SLOWER_MIN times as long as
+# before and at least _LONGER_S_MIN seconds longer.
 _SLOWER_MIN: Final = 5.0
 _LONGER_S_MIN: Final = 0.02
 _SLOW_FOR_S: Final = 20.0
-# If the load has grown by this factor, slower payments are expected and not reported.
+# Commit times are not compared with an earlier time if the load has since grown by more than this factor.
 _MORE_LOAD: Final = 1.5
 _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
 
 
 class Suspect(NamedTuple):
-    """A node and the cause that the model blames it for. `node` is None if all nodes are affected."""
+    """A node that the decision tree considers slow, and the cause. `node` is None if all nodes are affected."""
 
     node: str | None
     cause: Cause
 
 
 class SuspectEvidence(NamedTuple):
-    """The signals that led to a verdict. `peer` is set if only the link to that one node is bad."""
+    """The measurements for which a node is suspected. If just one of its links is bad, `peer` is the other end."""
 
     signals: Signals
     peer: str = ""
 
 
 def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
-    """Apply the model to each node, and then to each link between two healthy nodes. Return what it blames."""
+    """Return the slow nodes and their evidence. The tree judges each node, and then each link between healthy nodes."""
     found = {}
     for node in moment.nodes:
         if cause := model.decide(signals := window.of_node(node.name)):
             found[Suspect(node.name, cause)] = SuspectEvidence(signals)
     if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
         verdict, grounds = found.popitem()
-        # If every node has a slow disk or CPU, leave the finding to `slow_cluster`, which says more.
+        # All nodes have the same problem. Report only link problems here, and leave disks and CPUs to `slow_cluster`.
         return {Suspect(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
     blamed = {verdict.node for verdict in found}
     rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
@@ -67,17 +68,18 @@ def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) 
 def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
     """Return whether a link is clearly slower than the others, rather than all links being somewhat slower.
 
-    It is compared with the best third of the links, because a slow route that divides five nodes spares only 4 of 10.
+    The baseline is the fastest third of the links, not the median, because most links can be slow at once. A slow route
+    between two nodes and the other three affects 6 of the 10 links.
     """
     ratios = sorted(one["round_trip_ratio"] for one in links)
     return len(ratios) < 2 or link["round_trip_ratio"] > _NEARLY_SLOW * ratios[(len(ratios) - 1) // 3]
 
 
 def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:
-    """Decide which end of a bad link to blame, and return (node, peer).
+    """Decide which end of a bad link to blame, and return (blamed node, peer).
 
-    If one end's other links are poor too, that end is blamed and peer is "". Otherwise the end that does not lead is
-    blamed, and peer is the other end.
+    If one end's other links are worse than the other end's, that node is at fault, and peer is "". Otherwise only this
+    link is bad: the blame goes to an end that is not the leader, and peer is the opposite end.
     """
     signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
     first, second = (
@@ -92,7 +94,7 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
 def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
     if verdict not in _verdicts_before(moment, CONFIRM_S, model):
         return False
-    # Blaming a single link takes longer: the node's other links may still turn out bad, or have just recovered.
+    # A single bad link needs longer confirmation, because it can be the start or end of a fault of a whole node.
     return not peer or (
         verdict in _verdicts_before(moment, WINDOW_S / 2, model)
         and Suspect(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
@@ -130,9 +132,9 @@ def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree)
 
 
 def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
-    """Estimate when the fault began, by stepping back until the verdict no longer holds and then bisecting.
+    """Estimate when the fault began, by searching backwards for the first time at which the tree gave this verdict.
 
-    Half a window is subtracted, because a median changes only that long after its cause.
+    The tree's inputs are medians over WINDOW_S seconds, which react half a window late. The result corrects for that.
     """
     held_s, step_s = CONFIRM_S, 2.0
     while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
@@ -186,7 +188,7 @@ def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
     if name is None or leader is None:
         return taken
     if leader.name == name and cause is Cause.STARVED_CPU:
-        # The commit time omits this wait, because it is measured from when the leader has read the request.
+        # Report the event loop's delay separately, because commit times start only once the leader has read a request.
         waits_s = typical(sample.loop_delay_max_s for sample in moment.recent(leader, WINDOW_S / 2)) or 0.0
         return f"{name} leads, so every payment waits up to {span(waits_s)} until it is read. {taken}"
     if leader.name == name and cause in _LINK_CAUSES:
@@ -230,12 +232,12 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
-    """Return the commit time (now, before) if commits have become much slower without more load, or else None."""
+    """Return the commit times (now, before) if commits are much slower than before under a similar load, else None."""
     border_s = moment.time_s - _SLOW_FOR_S
     now, before = _paying(moment, border_s, moment.time_s), _paying(moment, 0, border_s)
     if min(len(now), len(before)) < _SLOW_FOR_S / 2:
         return None
-    # Compare the lower quartile of recent commit times with earlier seconds that had a similar load.
+    # Use the lower quartile, so that commits count as slow only if three quarters of the recent seconds were slow.
     now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
     events, cpu = typical(sample.events for sample in now) or 0, typical(sample.cpu for sample in now) or 0
     alike = [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
@@ -254,7 +256,7 @@ _WINDOW_S: Final = 20.0
 _COUNT_MIN: Final = 30
 _SHARE_MIN: Final = 0.2
 _TIMES_USUAL_MIN: Final = 4.0
-# At least this many earlier seconds with requests are needed to know the usual share of a refusal.
+# A refusal reason's usual frequency counts as known only if at least this many earlier seconds had requests.
 _HISTORY_MIN: Final = 10
 # These error codes are ignored, because clients get them at every leader change and during upgrades.
 _ROUTINE: Final = ("not_leader", "unavailable", "unknown", "method_not_found", "unsupported")
@@ -276,7 +278,7 @@ def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
         if count < max(_COUNT_MIN, total * _SHARE_MIN):
             return
         past = [one for node in moment.nodes for one in moment.past(node, moment.time_s - _WINDOW_S) if _total(one)]
-        # The usual share is the lower quartile, so that a long incident does not soon count as normal.
+        # The lower quartile of these past shares counts as normal, so a long incident barely raises the baseline.
         shares = sorted(_reasons(sample).get(reason, 0) / _total(sample) for sample in past)
         if len(shares) < _HISTORY_MIN or count / total < (usual := shares[len(shares) // 4]) * _TIMES_USUAL_MIN:
             continue

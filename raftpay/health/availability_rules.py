@@ -15,10 +15,10 @@ from raftpay.indicators import PeerSample
 # A missing node or leader is reported only after this long, because a normal restart or election takes less.
 GRACE_S: Final = 10.0
 _BEHIND_S_MAX: Final = 10.0
-# Without samples, lag is judged by the ledger's time. That advances only every ten seconds in an idle cluster, so the
-# limit is higher.
+# The lag limit for nodes of older releases, which are judged by their ledger's time. It is higher than _BEHIND_S_MAX
+# because an idle cluster advances that time only every ten seconds.
 _LEDGER_BEHIND_S_MAX: Final = 30.0
-# A lagging node that writes this much more per second than the leader is assumed to be fetching a snapshot.
+# A lagging node is assumed to be fetching a snapshot if it writes this many bytes a second more than the leader.
 _FETCHING_BYTES_S: Final = 256 * 1024
 _FLAPPING_WINDOW_S: Final = 120.0
 _STARTS_MAX: Final = 4
@@ -26,17 +26,18 @@ _TERMS_MAX: Final = 6
 
 
 def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
-    """Report missing nodes and a missing leader. The caller uses `since_s` to ignore brief restarts and elections."""
+    """Report missing nodes and a missing leader, however brief. The caller filters out short absences by `since_s`."""
     voters = [node for node in moment.nodes if node.is_voter]
     silent = [node for node in moment.nodes if not moment.is_up(node)]
     down = [node for node in silent if (_is_down if moment.is_present else _was_down)(moment, node)]
     margin = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
-    # A node that is running but does not answer us could be the leader, so report only if that is ruled out.
+    # A node that runs but does not answer us could be the leader. Report "no leader" only if there is no such node, or
+    # if a majority is down anyway.
     if moment.leader is None and (margin < 0 or len(silent) == len(down)):
         yield _no_quorum(moment, down, has_majority=margin >= 0)
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
-            # A node that is shutting down also looks like this for a moment.
+            # This can be a brief false alarm, because a node that is shutting down behaves the same way.
             evidence = f"Its peers reach it, but it does not answer at {node.address}."
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
@@ -55,7 +56,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
-    """Return the end of the sentence about a node that is down, which says when its peers last heard from it."""
+    """Return a clause such as ", and the others last heard from it 5 s ago.", or just "." if that is unknown."""
     replied_s, listening_s = _contact_s(moment, node)
     if replied_s:
         return f", and the others last heard from it {span(max(1, moment.time_s - replied_s))} ago."
@@ -71,9 +72,9 @@ def _outlook(moment: ClusterMoment, node: ObservedNode) -> str:
 
 
 def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
-    """Return whether the node was down at a past moment, judging by its peers' samples.
+    """Return whether the node was down at a past moment, judging by whether its peers had heard from it.
 
-    Missing samples of its own prove nothing: it may run an older release, have a new disk, or have joined later.
+    A gap in the node's own measurements proves nothing: it may run an older release, have a new disk, or be new.
     """
     if heard_s := _heard_s(moment, node):
         return heard_s < moment.time_s - FRESH_S
@@ -93,24 +94,24 @@ def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
         status, sample = moment.status(other), moment.latest(other)
         if status is None or not any(peer.name == node.name and peer.connected for peer in status.peers):
             continue
-        # If the peer has no samples to show replies, its open connection is the only evidence.
+        # The peer is connected. Also require recent replies, unless the peer has no measurements or follows this node.
         if sample is None or status.leader == node.name or sample.peers.get(node.name, PeerSample()).replies:
             return True
     return False
 
 
 def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
-    """Return when a peer last heard from the node, or else when the peers' samples begin, or else 0."""
+    """Return the time since which the node has been silent, as far back as its peers' records go. 0 means unknown."""
     replied_s, listening_s = _contact_s(moment, node)
     return replied_s or listening_s
 
 
 def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]:
-    """Return when a peer last heard from the node, and when the peers' samples begin. Each is 0 if unknown."""
+    """Return two times: the last sign of life from the node, and the start of its peers' records. 0 means unknown."""
     heard, listening = [], []
     for other in moment.others(node):
         past = [sample for sample in moment.past(other) if node.name in sample.peers]
-        # A node without samples runs an older release and replies only to a leader, so go by its connection.
+        # Older releases take no samples and reply only to a leader, so for them an open connection is the sign of life.
         sign = attrgetter("replies" if node.samples else "is_connected")
         last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
         heard += [] if last is None else [other.time_of(last)]
@@ -188,7 +189,7 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> tuple[int, float] | None:
-    """Return how many entries the node lacks and for how long, or None if it is current or catching up."""
+    """If the node lags and is not catching up, return (missing log entries, seconds of lag). Otherwise return None."""
     own, ahead = moment.recent(node, GRACE_S), moment.recent(leader, GRACE_S)
     if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * GRACE_S:
         return None
@@ -202,7 +203,7 @@ def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode)
 
 
 def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
-    """Report frequent restarts and elections, even though each one is too short to be reported by itself."""
+    """Report nodes that restart often, and frequent elections. Each such outage is too short for the other rules."""
     starts = {}
     for node in moment.nodes:
         pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
@@ -237,7 +238,7 @@ def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
     for node in moment.nodes:
         if (status := moment.status(node)) is None:
             continue
-        # A deposed leader may still believe that it leads, so only the current leader's status counts as leading.
+        # A deposed leader can still claim to lead, so override `is_ready`, the flag by which the checks know a leader.
         for name, evidence in evidence_in(replace(status, is_ready=node is leader)).items():
             if evidence:
                 yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")

@@ -1,9 +1,9 @@
 """The table of all problems that raftpay detects. Findings, exit codes, metrics, alerts and the runbook come from it.
 
 To add a row:
-1. If one node can detect the problem, put the fact into NodeStatus and give the row a `check`. That produces the
-   finding, the metric raftpay_condition{condition="NAME"} and the alert's expression. Otherwise write the expression,
-   and a rule that calls `finding` (diagnosis.py lists the rules).
+1. If a single node can detect the problem, add a field for it to NodeStatus, and give the row a `check`. The finding,
+   the metric raftpay_condition{condition="NAME"} and the alert then follow automatically. Otherwise write the alert's
+   PromQL expression, and a rule that calls `finding` (diagnosis.py lists the rules).
 2. Provoke the problem in tests/health/test_diagnosis.py.
 3. Run `make reference`, which writes deploy/alerts.yaml and docs/reference/conditions.md.
 """
@@ -33,11 +33,11 @@ class Alert:
     """A Prometheus alert rule. Its full name is "Raftpay" followed by `name`."""
 
     name: str
-    # The alert fires once the expression has held for this long.
+    # The alert fires once its expression has been true for this long, such as "5m".
     wait: str
-    # If this is empty, the alert uses the condition's `raftpay_condition` metric.
+    # The alert's PromQL expression. If it is empty, the alert tests the metric `raftpay_condition` of its condition.
     expression: str = ""
-    # If this template is empty, the alert uses the condition's title.
+    # The template for the alert's summary. If it is empty, the condition's title is used.
     summary: str = ""
 
 
@@ -45,23 +45,23 @@ class Alert:
 class HealthCondition:
     """One kind of problem that a cluster can have, with its alert and what to do about it."""
 
-    # In the title, {node} stands for a node's name. A title without it blames no single node.
+    # A short description. {node} is replaced by the affected node's name. Cluster-wide problems have no {node}.
     title: str
     alert: Alert
-    # The advice is also this condition's entry in the runbook.
+    # What an operator should do. The text appears both in findings and in the runbook.
     advice: str
     _: KW_ONLY
-    # This gives the exact thresholds, if the title does not say everything.
+    # For the documentation: exactly when the problem is reported, if the title does not make that clear.
     when: str = ""
-    # This says how payments are affected.
+    # A sentence on how the problem affects payments.
     effect: str = ""
-    # The cause is the broader category that findings of this condition carry.
+    # The broad category of the problem. Several conditions can share one.
     cause: Cause = Cause.UNKNOWN
-    # `raftpay status` exits with this code while the condition holds.
+    # `raftpay status` exits with this code while the cluster has this problem.
     exit_code: int = 0
-    # True if payments have stopped, or a disaster would now lose some.
+    # True if the problem stops payments, or means that a disaster would lose acknowledged payments.
     is_critical: bool = False
-    # This returns the evidence for the condition in one node's status, or "" if it does not hold.
+    # A function that looks for the problem in one node's status. It returns a sentence of evidence, or "" if absent.
     check: Callable[[NodeStatus], str] | None = None
 
 
@@ -162,7 +162,8 @@ CONDITIONS: Final = {
         Alert(
             "BackupStalled",
             "1m",
-            # Two nodes may be uploading. The one with the fresher backup counts, unless it lags and so cannot know.
+            # Two nodes can upload at once, so take the smallest backup lag. Prefer nodes that are ready, because a
+            # lagging node underestimates the backup's lag.
             "(min by (job) (raftpay_backup_behind_seconds unless raftpay_is_ready == 0) "
             f"or min by (job) (raftpay_backup_behind_seconds)) > {BACKUP_BEHIND_S_MAX:g} "
             f"or max by (job) (raftpay_backup_is_damaged == 1 or {_NO_BACKUP} and raftpay_is_leader == 1)",
@@ -485,7 +486,7 @@ CONDITIONS: Final = {
 
 
 def evidence_in(status: NodeStatus) -> dict[str, str]:
-    """Run every condition's check on a node's status. Return the evidence by condition, "" where it does not hold."""
+    """Check one node's status for each condition. Return the evidence by condition name, or "" if all is well."""
     return {name: row.check(status) for name, row in CONDITIONS.items() if row.check is not None}
 
 

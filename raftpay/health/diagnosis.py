@@ -1,4 +1,4 @@
-"""Applies all health rules to the cluster at one moment, drops findings that others explain, and writes a summary."""
+"""Runs all health rules for one moment, drops findings that merely follow from other findings, and writes a summary."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -36,11 +36,12 @@ def diagnose_cluster(
     lasting: Sequence[Finding] = (),
     model: DecisionTree | None = None,
 ) -> Diagnosis:
-    """Diagnose the cluster of these nodes at `time_s` on the observer's clock.
+    """Diagnose the cluster at `time_s`, a time on the clock of the program that polled the nodes.
 
-    With `is_present` the nodes' statuses are used; for a past moment only their samples are. A node or leader that has
-    been missing for less than `grace_s` is only reported as pending. `lasting` has the previous findings, which saves
-    searching for their start times. `model` replaces the default decision tree.
+    Pass `is_present=False` for a past moment: the nodes' current statuses are then ignored, and only their recorded
+    samples count. A node or leader that has been missing for less than `grace_s` is listed as pending, not as a
+    finding. `lasting` is the previous diagnosis's findings, whose start times are reused. `model` replaces the default
+    decision tree.
     """
     moment = ClusterMoment(nodes, time_s, is_present)
     absent = list(availability_rules.find_absences(moment))
@@ -69,7 +70,7 @@ def diagnose_cluster(
 
 
 def known_since(nodes: Sequence[ObservedNode]) -> float | None:
-    """Return the time from which most nodes have samples, or None if no node has any."""
+    """Return the earliest time for which a majority of the nodes have recorded measurements, or None if none has."""
     firsts = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
     return firsts[len(firsts) // 2] if firsts else None
 
@@ -85,7 +86,7 @@ def diagnose_past(nodes: Sequence[ObservedNode], time_s: float, now_s: float) ->
 
 
 def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
-    """Return all findings during the time that the nodes' samples cover, earliest first."""
+    """Return all problems, ended or ongoing, that the nodes' recorded measurements show, earliest first."""
     at_s = known_since(nodes) or now_s
     ended: list[Finding] = []
     lasting: dict[tuple[str | None, str], Finding] = {}
@@ -101,7 +102,7 @@ def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
 
 
 def _without_gaps(nodes: Sequence[ObservedNode], times: Sequence[float]) -> list[float]:
-    """Drop the times at which no node had run recently, so that an outage of days is not examined step by step."""
+    """Keep only the times shortly before which some node was running, so that a days-long outage is skipped quickly."""
     return [time_s for time_s in times if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes)]
 
 

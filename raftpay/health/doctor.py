@@ -18,9 +18,9 @@ ANSWER_TIMEOUT_S: Final = 2.0
 
 
 class Doctor:
-    """Watches one cluster. Keep the same instance: it fetches only new samples, and remembers nodes that go down.
+    """Polls and diagnoses one cluster. Reuse the instance: it fetches only new data, and remembers nodes that go down.
 
-    Any role will do for `client`. `nodes` has the members and their samples as of the last `examine`.
+    `client` needs no particular access role. `nodes` is what the last call of `examine` learned about each member.
     """
 
     def __init__(self, client: AsyncClient, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
@@ -30,7 +30,7 @@ class Doctor:
         self._members_index = 0
 
     async def examine(self) -> Diagnosis:
-        """Poll every member and return a diagnosis. Raises ClientError only if the members have never been learned."""
+        """Poll every member and return a diagnosis. Raises ClientError only until the member list is first fetched."""
         if not self.nodes:
             self._follow(await self._client.members(deadline_s=self._timeout_s))
         moved, seen = await asyncio.gather(self._try_successor(), asyncio.gather(*map(self._observe, self.nodes)))
@@ -49,7 +49,7 @@ class Doctor:
         return diagnosis
 
     async def _try_successor(self) -> MemberList | None:
-        """Return the members of another cluster if that has taken over the ledger, and otherwise None."""
+        """If another cluster, such as a standby, has taken over the ledger, return its members. Else return None."""
         with suppress(ClientError):
             status = await self._client.status(deadline_s=self._timeout_s)
             if state_of(status) is LedgerState.LIVE and all(
@@ -80,7 +80,7 @@ class Doctor:
         except ClientError as error:
             return node.with_status(None, str(error) if isinstance(error, Rejected) else "", time.time())
         seen = node.with_status(status, "", time.time())
-        # Nodes of older releases have no indicators and refuse this request.
+        # If the request fails, keep just the status. Nodes of older releases always refuse it.
         with suppress(ClientError):
             new = await self._client.indicators(
                 after_s=node.after_s(status), address=node.address, deadline_s=self._timeout_s

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Cause(StrEnum):
-    """The categories of health conditions. Programs rely on this list, so a new condition must use an existing one."""
+    """The broad categories of problems. Users' programs depend on this list, so never add a value to it."""
 
     NO_QUORUM = "no_quorum"
     NODE_DOWN = "node_down"
@@ -26,15 +26,15 @@ class Cause(StrEnum):
 
 
 class Finding(Struct, frozen=True, kw_only=True):
-    """One problem that was found in the cluster. All texts are plain, and may quote what a node said.
+    """One problem that was found in the cluster. Its texts contain no markup, and can quote a node's own messages.
 
     `node` is null if no single node is to blame. `title` is a few words, such as "n2 has a slow disk", and `condition`
-    is the problem's name in docs/reference/conditions.md. `effect` says how payments are affected, and `is_critical`
-    that they have stopped or are at risk.
+    is the problem's name in docs/reference/conditions.md. `effect` says how payments are affected. `is_critical` is
+    true if payments have stopped or are at risk.
 
-    `since_s` and `until_s` are in seconds since the epoch. `since_s` goes back no further than the samples, and is null
-    if unknown. `until_s` is null while the problem lasts. `explanation` lists the comparisons that led to the finding;
-    for a slow node, that is the path through the model.
+    `since_s` and `until_s` are the problem's start and end, in seconds since the epoch. `since_s` is null if unknown,
+    and is never earlier than the nodes' oldest measurements. `until_s` is null while the problem lasts. `explanation`
+    lists the comparisons that led to the finding. For a slow node, these are the steps of a decision tree.
     """
 
     node: str | None

@@ -1,9 +1,9 @@
-"""The model that detects slow nodes: a decision tree over a few signals computed from each node's last seconds.
+"""Detects slow nodes with a decision tree over "signals": disk, CPU and network figures of the last ten seconds.
 
-The signals describe a node by itself and in comparison with the others. Each is a median over the window, so a brief
-hiccup does not move it. Each ratio adds a floor to both sides, so that two tiny values never give a large ratio.
+Each signal is a median, so a brief hiccup does not move it. Some signals are ratios that compare a node with the
+others. A small constant is added to both terms of each ratio, so that two tiny values never give a large ratio.
 
-`make doctor` trains the tree (bench/doctor/) with this same code, and writes model.json.
+`make doctor` trains the tree (bench/doctor/) on signals from this same code, and writes model.json.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,21 +22,22 @@ from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import SAMPLES_MAX, Sample
 
 WINDOW_S: Final = 10.0
-# A node is judged only if its samples cover at least this many seconds of the window.
+# A node is judged only if there are measurements for at least this many of the last WINDOW_S seconds.
 _COVERED_S_MIN: Final = 6.0
-# Samples from a node's first seconds are ignored, because it is still loading and catching up.
+# Measurements from this many seconds after a node's start are ignored, because the node is still catching up.
 _STARTING_S: Final = 2.0
 _FSYNC_FLOOR_S: Final = 0.0005
-# A CPU-starved node also measures slower fsyncs. So the ratio's floor rises by up to this much with the stalled share.
+# A node that is starved of CPU also measures slower fsyncs. To avoid blaming its disk, up to this many seconds are
+# added to both terms of its fsync ratio, in proportion to the share of time in which it could not run.
 _FSYNC_STALLED_S: Final = 0.02
 _ROUND_TRIP_FLOOR_S: Final = 0.001
 _SHARE_FLOOR: Final = 0.05
-# The time that a modest disk of this speed needs for the written bytes is not counted against an fsync.
+# An assumed disk speed in bytes per second. The time to write the data at this speed is subtracted from each fsync.
 _DISK_BYTES_S: Final = 100e6
 _TIMER_SLACK_S: Final = 0.001
-# A round trip that is this much too long counts as a lost packet. TCP waits twice this long before it retransmits.
+# An unexplained delay of this many seconds in a round trip counts as a lost packet. TCP retransmits after 0.2 s.
 _SPIKE_S: Final = 0.1
-# Above this stalled share, a node delays messages by more than its timer delays show, so they cannot be corrected for.
+# A node that cannot run for more than this share of the time delays messages by an amount that it cannot measure.
 _RUNNING_STALLED_MAX: Final = 0.35
 
 SIGNALS: Final = {
@@ -54,7 +55,7 @@ Signals = dict[str, float]
 
 @dataclass(frozen=True, slots=True)
 class NodeMeasurements:
-    """A node's fsync time in a typical and in a bad second, and the share of time in which it was kept from running."""
+    """A node's median and 75th-percentile fsync time, and the share of time in which it wanted the CPU but got none."""
 
     fsync_s: float | None
     fsync_high_s: float | None
@@ -65,19 +66,20 @@ class NodeMeasurements:
 class LinkMeasurements:
     """The quality of the network link between two nodes."""
 
-    # This is the round trip time without the scheduling delays inside the two nodes.
+    # The round trip time, less the scheduling delays inside the two nodes.
     round_trip_s: float
-    # This is the link's best round trip time of the last hours.
+    # The link's shortest round trip time in the last few hours.
     usual_s: float
-    # This is the share of seconds in which a packet was lost.
+    # The share of recent seconds in which a packet was lost.
     loss: float
     is_local: bool
 
 
 class SignalWindow:
-    """The measurements of the last WINDOW_S seconds, from which the model's signals are computed.
+    """The measurements of all nodes and links over the last WINDOW_S seconds, as input for the decision tree.
 
-    `own` is keyed by node name, and `links` by the names of both ends. Both omit what was not measured for long enough.
+    `own` maps a node's name to its measurements, and `links` maps a pair of names to those of the link between them.
+    Nodes and links with too few measurements are left out.
     """
 
     def __init__(self, moment: ClusterMoment) -> None:
@@ -101,10 +103,10 @@ class SignalWindow:
         return [own for other, own in self.own.items() if other != name] or [self.own[name]]
 
     def _expected_fsync_s(self, name: str) -> float | None:
-        """Return the fsync time to compare this node with: that of a bad second on the other nodes.
+        """Return the baseline for this node's fsync time: the median of the other nodes' 75th percentiles.
 
-        A bad second is used because a busy machine scatters all fsync times. If half of the other nodes are fast and
-        half slow, this node's own history decides which half it belongs to.
+        A high percentile is used because fsync times vary widely on a busy machine. If half of the other nodes have
+        fast disks and half slow ones, this node's own past fsync times decide the baseline.
         """
         if not (known := [own.fsync_high_s for own in self.others_of(name) if own.fsync_high_s is not None]):
             return None
@@ -116,17 +118,16 @@ class SignalWindow:
         return min(slow_s, max(2 * fast_s, past[len(past) // 4] if past else 0.0))
 
     def expected_s(self, ends: tuple[str, str]) -> float:
-        """Return the round trip time that a link should have.
+        """Return the round trip time that a link should have: normally its own best of the last hours.
 
-        A link between zones is compared only with its own past. A link within a zone is also compared with other such
-        links.
+        For a link within a zone, the fastest current link within any zone is the baseline, if that is faster still.
         """
         link = self.links[ends]
         alike = [other.round_trip_s for other in self.links.values() if link.is_local and other.is_local]
         return min([link.usual_s, *alike])
 
     def of_node(self, name: str) -> Signals:
-        """Return the model's signals for a node. Network trouble counts only if all the node's links have it."""
+        """Return the decision tree's inputs for a node. The network inputs describe the best of the node's links."""
         links = self.links_of(name)
         signals = self.of_links(links if len(links) > 1 else [])
         if (own := self.own.get(name)) is not None:
@@ -139,7 +140,7 @@ class SignalWindow:
         return signals
 
     def of_links(self, chosen: Sequence[tuple[str, str]]) -> Signals:
-        """Return the signals of a node that has the `chosen` links and is otherwise healthy."""
+        """Return the tree's inputs for the best of the `chosen` links, with healthy values for disk and CPU."""
         signals = {name: 1.0 if name.endswith("_ratio") else 0.0 for name in SIGNALS}
         if chosen:
             links = [self.links[ends] for ends in chosen]
@@ -154,7 +155,7 @@ class SignalWindow:
 
 
 def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
-    # Weight each sample by its length, because a starved node takes few samples that each span several seconds.
+    # Repeat each sample once per second that it covers. A node starved of CPU takes few, long samples.
     seconds = [sample for sample in samples for _ in range(min(round(sample.span_s), int(WINDOW_S)) or 1)]
     fsyncs = sorted(found for found in map(_fsync_s, seconds) if found is not None)
     return NodeMeasurements(
@@ -165,7 +166,7 @@ def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
 
 
 def _fsync_s(sample: Sample) -> float | None:
-    """Return a sample's mean fsync time, less the time for the bytes. The mean shows disks that are slow at times."""
+    """Return the mean fsync time, less the time to write the data. A median would hide occasional slow fsyncs."""
     if sample.fsync_mean_s is None:
         return sample.fsync_max_s  # No fsync finished in this sample, so use the age of the unfinished one.
     return max(0.0, sample.fsync_mean_s - sample.written_bytes / max(1, sample.fsyncs) / _DISK_BYTES_S)
@@ -187,8 +188,9 @@ def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sam
 def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
     """Measure the link from `near` to `far` from the samples of `near`, or return None if there are too few.
 
-    A round trip counts as packet loss if it is long enough for a retransmission and no delay in either node explains
-    it. TCP's own count misses what a proxy or tunnel resends, and includes needless retransmissions to busy nodes.
+    Packet loss is inferred from round trips that are much longer than the delays inside the two nodes explain. TCP's
+    retransmission counter is not used: it misses what a proxy or tunnel resends, and it counts needless retransmissions
+    to a busy node.
     """
     connected = [one for one in recent[near.name] if (peer := one.peers.get(far.name)) and peer.is_connected]
     if not _is_covered(connected):
@@ -203,7 +205,8 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
         there = [one for one in recent[far.name] if first_s < far.time_of(one) < at_s + one.span_s]
         held_s = sum(max((one.loop_delay_max_s for one in end), default=0.0) for end in (here, there))
         are_running = max(one.stalled for one in (*here, *there)) < _RUNNING_STALLED_MAX
-        # If neither node is starved, the fastest round trip met only their typical delays, not their worst.
+        # Estimate how long the fastest round trip waited inside the nodes: their median event loop delays, or their
+        # longest delays if either node is starved of CPU.
         delay_s = sample.loop_delay_s + max((one.loop_delay_s for one in there), default=0.0) if are_running else held_s
         trips.append(max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)))
         usual += [] if peer.round_trip_usual_s is None else [peer.round_trip_usual_s]
@@ -212,7 +215,7 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
     if (round_trip_s := typical(trips)) is None:
         return None
     usual_s = min(usual, default=round_trip_s)
-    # For a starved node too much delay is subtracted. Clamp the result, so that other links do not look slow.
+    # Too much delay may have been subtracted above. Use at least the usual time, or other links would look slow.
     return LinkMeasurements(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
 
 
@@ -225,7 +228,7 @@ def _ratio(own: float | None, others: float | None, floor: float) -> float:
 
 
 class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A tree node that branches on whether `signal` is above `limit`, or a leaf with a `cause` (None if healthy)."""
+    """A branch that tests whether `signal` exceeds `limit`, or a leaf that gives the `cause` (None if healthy)."""
 
     signal: str = ""
     limit: float = 0.0

@@ -10,14 +10,14 @@ from typing import Final
 from raftpay.indicators import SAMPLES_MAX, Sample, Samples
 from raftpay.protocol import NodeStatus
 
-# A node whose newest sample is older than this counts as not running.
+# A running node records a sample every second. It counts as down if its newest is older than this many seconds.
 FRESH_S: Final = 3.0
 _time_of: Final = attrgetter("time_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedNode:
-    """Everything that the observer knows about one member of the cluster."""
+    """Everything that the monitoring program (the "observer") has learned about one member of the cluster."""
 
     name: str
     address: str = ""
@@ -28,11 +28,11 @@ class ObservedNode:
     status: NodeStatus | None = None
     # If the node answered with an error instead of its status, this is the error's text.
     refusal: str = ""
-    # This is when the node first failed to answer the observer, or None while it answers.
+    # The time since which the node has not answered status requests, or None if it answered the last one.
     silent_since_s: float | None = None
-    # The samples are sorted oldest first. Nodes of older releases have none.
+    # The node's per-second measurements, oldest first. Nodes of older releases have none.
     samples: Sequence[Sample] = ()
-    # Adding this to a sample's time gives the time on the observer's clock.
+    # The offset between clocks: add it to a sample's time to get the time on the monitoring program's clock.
     shift_s: float = 0.0
     # Nodes that run on the same machine have the same value here.
     machine: str = ""
@@ -42,19 +42,21 @@ class ObservedNode:
         return replace(self, status=status, refusal=refusal, silent_since_s=since_s)
 
     def after_s(self, status: NodeStatus) -> float:
-        """Return the time after which samples must be fetched. After a restart that is 0, as their times may have
-        moved."""
+        """Return the time of the newest sample already fetched, or 0 to fetch all samples again.
+
+        All are fetched after the node restarts, because a restart can shift the times of its stored samples.
+        """
         known = self.status
         is_same = known is not None and known.pid == status.pid and known.uptime_s <= status.uptime_s
         return self.samples[-1].time_s if is_same and self.samples else 0.0
 
     def with_samples(self, new: Samples, now_s: float, *, is_all: bool = True) -> "ObservedNode":
-        """Return a copy with the `new` samples, which were received at `now_s` on the observer's clock."""
+        """Return a copy with the `new` samples, received at `now_s`. With `is_all` they replace the old samples."""
         samples = new.samples if is_all else [*self.samples, *new.samples][-SAMPLES_MAX:]
         return replace(self, samples=samples, shift_s=now_s - new.now_s, machine=new.machine)
 
     def between(self, first_s: float, last_s: float) -> Sequence[Sample]:
-        """Return the samples that ended after `first_s` and up to `last_s`, both on the observer's clock."""
+        """Return the samples that ended in (`first_s`, `last_s`]. Both times are on the monitoring program's clock."""
         first, last = (bisect_right(self.samples, at_s - self.shift_s, key=_time_of) for at_s in (first_s, last_s))
         return self.samples[first:last]
 
@@ -64,7 +66,7 @@ class ObservedNode:
 
 @dataclass(frozen=True, slots=True)
 class ClusterMoment:
-    """A view of the cluster at `time_s`. Statuses are used only if `is_present`; for the past, only samples are."""
+    """The cluster as it was at `time_s`. The nodes' current statuses are visible only if `is_present` is true."""
 
     nodes: Sequence[ObservedNode]
     time_s: float
@@ -101,8 +103,7 @@ class ClusterMoment:
         return self.nodes[terms[max(terms)]] if terms else None
 
     def since(self, node: ObservedNode, holds: Callable[[Sample], object]) -> float | None:
-        """Return since when `holds` has been true of every sample of the node, or None if it is false for the
-        latest."""
+        """Return the time since which `holds(sample)` has been continuously true, or None if it is false now."""
         since_s = None
         for sample in reversed(self.past(node)):
             if not holds(sample):

@@ -17,22 +17,23 @@ _FULL_DISKS: Final = re.compile("the disks? of .+? (is|are) full")
 _DISK_FREE_BYTES_MIN: Final = 32e6
 # A volume counts as nearly full when its free space is below both this share and this number of bytes.
 _DISK_LOW_SHARE, _DISK_LOW_BYTES = 0.05, 5e9
-# Each row warns of a filling disk: free space has shrunk for (seconds), will run out within (seconds), and is at most
-# (share) of the volume.
+# Each tuple is (observed seconds, horizon in seconds, free share). A warning is given if free space has shrunk for the
+# observed time, will run out within the horizon, and is at most that share of the volume.
 _DISK_TRENDS: Final = ((30.0, 600.0, 1.0), (600.0, 86_400.0, 0.2))
 _MEMORY_FREE_BYTES_MIN: Final = 32e6
 _MEMORY_LOW_SHARE: Final = 0.1
 _MEMORY_TRENDS: Final = ((30.0, 7200.0), (600.0, 86_400.0))
-# A leak is suspected only if a node uses this many times the others' memory, because sealing makes usage fluctuate.
+# A leak is suspected only if a node uses this many times as much memory as the others. Smaller differences are normal,
+# because memory use drops each time a node moves history to disk.
 _MEMORY_OUTGROWN: Final = 1.5
 
 
 def _steady_rise(
     moment: ClusterMoment, node: ObservedNode, seconds: float, level: Callable[[Sample], float | None]
 ) -> float:
-    """Return how fast `level` has risen steadily per second over the last `seconds`, or 0.
+    """Return the steady growth of `level` per second over the last `seconds`, or 0 if it did not grow steadily.
 
-    It is the slowest rate among the thirds of that time, so that a single step or burst does not count as a trend.
+    The period is cut into thirds and the slowest third counts, so that a single jump is not taken for a trend.
     """
     recent = moment.recent(node, seconds)
     if len(recent) < 0.8 * seconds or recent[-1].uptime_s < seconds + 10:
@@ -84,7 +85,7 @@ def _low_since(moment: ClusterMoment, node: ObservedNode, indicator: str, low: f
 
 
 def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
-    """Report nodes that are running out of memory. Only growth beyond the other nodes' counts as a leak."""
+    """Report nodes with little free memory, and nodes whose memory use grows fast enough to exhaust it."""
     for node in moment.nodes:
         sample = moment.latest(node)
         if sample is None or sample.memory_bytes is None or (free := sample.memory_free_bytes) is None:
@@ -100,7 +101,7 @@ def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
             rate = _steady_rise(moment, node, seconds, lambda sample: sample.memory_bytes)
             others = typical(_growth(moment, other, seconds) for other in moment.others(node)) or 0.0
             if not is_larger or rate < 2 * others:
-                # Growth that all nodes share is no leak, so warn only if memory will run out very soon.
+                # This node does not outgrow the others, so it has no leak. Warn only if memory will run out very soon.
                 left_s_min = 4 * seconds
             if free < rate * left_s_min:
                 evidence += (
@@ -119,7 +120,7 @@ def _growth(moment: ClusterMoment, node: ObservedNode, seconds: float) -> float 
 
 
 def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
-    """Report clocks that differ from the median of all clocks, rather than from the leader's, which may be wrong."""
+    """Report clocks that differ from the median clock. The leader's is not the reference, as it too can be wrong."""
     offsets, doubts = {}, {}
     for node in moment.nodes:
         recent, status = moment.recent(node, 5), moment.status(node)
@@ -128,7 +129,7 @@ def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
             offset_s = status.clock_offset_s
         if offset_s is not None:
             offsets[node.name] = offset_s
-            # A measured offset is uncertain by the time that the leader's message took to arrive and be read.
+            # Allow for measurement error: the offset includes the time that the leader's message was under way.
             trips = [peer.round_trip_max_s or 0.0 for sample in recent for peer in sample.peers.values()]
             doubts[node.name] = max(trips, default=0.0) + max((one.loop_delay_max_s for one in recent), default=0.0)
     middle_s = (typical(offsets.values()) or 0.0) if len(offsets) > 2 else 0.0

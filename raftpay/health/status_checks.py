@@ -1,7 +1,7 @@
-"""The health checks that need only one node's status. Each returns its evidence, or "" if all is well.
+"""The health checks that need only one node's status. Each returns a sentence on its problem, or "" if all is well.
 
-conditions.py refers to them from its table. A node runs them for its metrics, and the doctor for its findings. Most
-checks trust only a leader's status, because any other node may be out of date.
+The table in conditions.py lists them. A node runs them to export metrics, and `raftpay doctor` runs them to report
+problems. Most checks look only at a leader's status, because any other node can be out of date.
 """
 
 from typing import Final
@@ -12,7 +12,8 @@ from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import utc_text
 
-# An endpoint counts as unserved after this long without a report. A second relay would take over in a third of it.
+# A webhook or NATS endpoint is reported as having no relay after this many seconds without a progress report. A second
+# relay, if there were one, would have taken over after 20 seconds.
 RELAY_SILENT_S_MAX: Final = 60.0
 RELAY_LAG_S_MAX: Final = 300.0
 
@@ -52,7 +53,8 @@ def maintenance(status: NodeStatus) -> str:
     if not status.leads:
         return ""
     if (pause := status.pause) is None:
-        # A pause may be recorded only in the backup target, where only an armed standby sees it.
+        # This cluster has no maintenance pause of its own. But a standby that may promote itself also reads pauses that
+        # are recorded in the backup storage.
         arming = _following(status).arming
         return f"This standby says: {arming.held_back}" if arming and arming.state == "paused" else ""
     told = f"They are paused until {utc_text(pause.until_ns)} UTC, by {pause.by}"
@@ -82,9 +84,9 @@ def standby_unusable(status: NodeStatus) -> str:
 
 
 def standby_uninformed(status: NodeStatus) -> str:
-    """Detect a node that has a standby's data but no [standby] section.
+    """Detect a node that has a standby's data, but no [standby] section in its cluster file.
 
-    A standby's data has the lineage of the ledger that it follows, whereas a restored ledger starts its own.
+    A restored ledger is read-only too. Unlike a standby, it has its own cluster's bootstrap id as its `lineage`.
     """
     epoch = status.epoch
     is_waiting = epoch.origin_id and not (epoch.is_open or epoch.is_ended or epoch.is_copy)
@@ -98,7 +100,7 @@ def promotion_held_back(status: NodeStatus) -> str:
 
 
 def _endpoints(status: NodeStatus) -> list[EndpointInfo]:
-    """Return the relay endpoints to check: none if relays cannot report, or if this is a test copy of a ledger."""
+    """Return the relay endpoints to check. A test copy has none, nor does a node that accepts no writes."""
     return status.relays if takes_payments(status) and not status.epoch.is_copy else []
 
 
@@ -133,10 +135,10 @@ def client_certificates(status: NodeStatus) -> str:
 
 
 def why_not_ready(status: NodeStatus, *, is_current: bool, is_leader_refusing: bool = False) -> str:
-    """Return why this node is not ready, so that no other node should be stopped yet, or "" if it is ready.
+    """Return why this node fails the readiness check, or "" if it passes. Until it passes, stop no other node.
 
-    /ready shows the text to anybody, so it reveals no details. `is_current` says that the node has applied what its
-    leader had committed a moment ago.
+    The text reveals no details, because /ready shows it without authentication. `is_current` says whether the node has
+    applied everything that the leader had committed a moment ago.
     """
     if not status.members_index:
         return "it belongs to no cluster yet"
