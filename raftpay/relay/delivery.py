@@ -1,8 +1,8 @@
 """Sends the events for one endpoint in order, and retries each event until the receiver confirms it.
 
-1. An event is sent only after, or together with, all earlier events. With `concurrency`, that holds only for the
-   earlier events that share an account with it.
-2. The stored position stays before the oldest unconfirmed event, so a crash repeats events but loses none.
+1. An event is never sent before an earlier event. If the endpoint's `concurrency` is above 1, that order is kept only
+   between events that share an account.
+2. The saved cursor never passes an unconfirmed event, so a crash can repeat events but loses none.
 3. Only a few pages of events are in memory, however long the backlog is.
 """
 
@@ -34,13 +34,13 @@ Sender = WebhookSender | JetStreamSender
 
 
 class Delivery:
-    """Queues the events for one endpoint, sends them through its sender, and advances its position."""
+    """Queues the events for one webhook or NATS endpoint, sends them, and advances its cursor as they are confirmed."""
 
     def __init__(self, sender: Sender, position: EndpointPosition) -> None:
         self.sender, self._position, self._name = sender, position, position.path.name
         # The number of confirmed events, and the number of failed attempts, for the metrics.
         self.confirmed = self.failures = 0
-        # No request starts before this monotonic time, which comes from the receiver's Retry-After.
+        # The earliest monotonic time for the next request. The receiver's Retry-After header sets it.
         self.not_before = -math.inf
         self._in_flight, self._is_draining = 0, False
         # The queue of events, starting with the oldest event that is not confirmed.
@@ -60,7 +60,7 @@ class Delivery:
             await asyncio.sleep(_LOOK_S / 10)
 
     async def run(self, pages: AsyncIterator[list[RelayEvent]]) -> None:
-        """Deliver events until `pages` ends, and then drop those that are not confirmed yet.
+        """Deliver events until `pages` ends. Events that are still unconfirmed then are left for the next run.
 
         An error from `pages` is raised inside an ExceptionGroup.
         """
@@ -69,8 +69,7 @@ class Delivery:
 
         async def send_after(earlier: list[asyncio.Task[None]], event: RelayEvent) -> None:
             while earlier:
-                # Without the shield, a cancellation would recurse through the whole chain of tasks that wait for each
-                # other.
+                # Shield the wait, or cancelling this task would recursively cancel a long chain of earlier tasks.
                 await asyncio.shield(earlier.pop())
             async with slots:
                 await self.deliver([event])
@@ -94,7 +93,6 @@ class Delivery:
                 task.cancel()
 
     async def _add(self, events: list[RelayEvent]) -> None:
-        """Add events to the queue, and wait until the queue has room for more."""
         self._waiting += events
         self._waiting_bytes += sum(len(event.body) for event in events)
         self._advance()

@@ -1,4 +1,4 @@
-"""Parses the relay's configuration file. Endpoints come only from this file, never from the data in a payment."""
+"""Parses the relay's configuration file. Only that file decides where events go: no payment's data can set a URL."""
 
 import re
 import ssl
@@ -32,11 +32,11 @@ class DeliveryError(RaftpayError):
 
 
 class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Holds the settings that webhook and NATS endpoints have in common."""
+    """The settings that webhook and NATS endpoints have in common."""
 
     url: Text
-    # The cursor at which to begin while the endpoint has no stored position. There is no default, because "start" could
-    # repeat events and "end" could skip some.
+    # Where a new endpoint starts in the event feed: a cursor, "start" or "end". The user must choose, because "start"
+    # could repeat events that the receiver already has, and "end" could skip events that it needs.
     after: Text
     # Only events whose kind matches one of these patterns, such as "hold.*", are sent.
     kinds: Annotated[tuple[str, ...], Meta(min_length=1)] = ("*",)
@@ -44,17 +44,16 @@ class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ca_file: str = ""
     certificate_file: str = ""
     key_file: str = ""
-    # True if the receiver handles the event `ledger.rewound`.
+    # True if the receiver can handle `ledger.rewound`, the event that says that a restore has lost earlier events.
     rewinds: bool = False
-    # True if the endpoint also gets events for the rows that raftpay itself writes.
+    # True if the endpoint also gets raftpay's own events: audit events, and the records of `raftpay pay` and `bench`.
     internal: bool = True
-    # The size limit for a request or message. A larger event is sent in its short form.
+    # The size limit for a request or message. A larger event is replaced by a summary with a link to the full event.
     bytes_max: Annotated[int, Meta(ge=2 * SHORT_BYTES_MAX, le=BYTES_MAX)] | None = None
 
     @property
     def target(self) -> str:
-        """Return a hash of the URL, kinds and subject, to tell apart endpoints with one name. Passwords are
-        left out."""
+        """Return a hash of the URL (without password), kinds and subject. It tells apart endpoints of the same name."""
         said = re.sub(r"//[^, ]*@", "//", self.url), sorted(self.kinds), self.subject if isinstance(self, Nats) else ""
         return blake2b(msgspec.json.encode(said), digest_size=6).hexdigest()
 
@@ -77,8 +76,6 @@ class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class Webhook(Endpoint, frozen=True, kw_only=True):
-    """Holds the settings of a webhook endpoint."""
-
     secret_file: Text
     # True if plain HTTP is allowed to other machines, and not only to loopback.
     allow_http: bool = False
@@ -94,17 +91,15 @@ class Webhook(Endpoint, frozen=True, kw_only=True):
 
 
 class Nats(Endpoint, frozen=True, kw_only=True):
-    """Holds the settings of a NATS JetStream endpoint."""
-
     # Each event is published to the subject SUBJECT.KIND.
     subject: Annotated[str, Meta(pattern=r"^[\w-]+(\.[\w-]+)*\Z")] = "raftpay"
-    # If this stream does not exist, the relay creates it for these subjects, with `replicas` replicas.
+    # The name of the JetStream stream. If it is set and no such stream exists, the relay creates it.
     stream: Name | None = None
     replicas: Annotated[int, Meta(ge=1, le=5)] | None = None
     credentials_file: str = ""
     in_flight: Annotated[int, Meta(ge=1, le=4096)] = 1
-    # How long a stream that the relay creates remembers message ids. A relay repeats only a few events, but it does so
-    # after its restart, so the window must cover an outage.
+    # For how many seconds a stream that the relay creates drops messages with a known id. A relay resends its last few
+    # events when it restarts, so this must be longer than the relay is ever down.
     duplicate_window_s: Annotated[int, Meta(ge=1, le=7 * 86_400)] | None = None
 
     def __post_init__(self) -> None:
@@ -115,9 +110,9 @@ class Nats(Endpoint, frozen=True, kw_only=True):
 
 
 class Endpoints(Struct, frozen=True, forbid_unknown_fields=True):
-    """Holds the content of the relay's configuration file. Paths in it are relative to that file."""
+    """The content of the relay's configuration file. Paths in it are relative to that file."""
 
-    # The folder that holds the cursor file of each endpoint.
+    # The folder in which the relay saves each endpoint's cursor.
     positions: Text = "relay-positions"
     webhook: dict[Name, Webhook] = {}
     nats: dict[Name, Nats] = {}
@@ -137,7 +132,7 @@ def load(path: Path) -> Endpoints:
 
 
 def _check_each_endpoint(document: dict[str, object], path: Path) -> None:
-    """Validate each endpoint separately, so that a ConfigError can name it. msgspec's error for the file does not."""
+    """Validate each endpoint separately, so that an error can name the endpoint. Validating the whole file does not."""
     for section, kind in (("webhook", Webhook), ("nats", Nats)):
         tables = document.get(section)
         for name, table in tables.items() if isinstance(tables, dict) else ():
@@ -159,7 +154,7 @@ def parse(text: str, path: Path) -> Endpoints:
         raise ConfigError(f"{path}: found no endpoint, expected [webhook.NAME] or [nats.NAME]; {_EXAMPLE}")
     for name, endpoint in (*endpoints.webhook.items(), *endpoints.nats.items()):
         for pattern in endpoint.kinds:
-            # A pattern that matches no kind is probably a typo, which would skip the intended events permanently.
+            # Refuse a pattern that matches no kind of event. It is probably a typo, and events would be lost silently.
             if not any(fnmatchcase(kind, pattern) for kind in CHANGE_KINDS):
                 raise ConfigError(f"{path}: kinds of {name}: {pattern!r} matches none of {', '.join(CHANGE_KINDS)}")
     return endpoints

@@ -1,4 +1,4 @@
-"""Defines the events that a relay sends: ledger changes, their short form, `ledger.rewound` and `relay.test`."""
+"""Defines the events that a relay sends: changes of the ledger, `ledger.rewound` after data loss, and `relay.test`."""
 
 import secrets
 import time
@@ -13,13 +13,13 @@ from raftpay.ledger.change_feed import lineage_of, try_position
 from raftpay.ledger.records import Loss
 from raftpay.times import timestamp_of
 
-# Every event's short form fits into this size, and so does the full event of a plain transfer.
+# An event of at most this size is always sent whole. The summary that replaces a larger event also fits in this size.
 SHORT_BYTES_MAX: Final = 1024
 _KEPT_IN_SHORT: Final = ("sequence", "cursor", "kind", "time", "by", "is_linked", "is_internal")
 
 
 class RelayEvent(Struct, gc=False):
-    """Holds one event on its way to an endpoint."""
+    """One event that is waiting to be delivered to an endpoint."""
 
     # The event's position in the change feed, which also serves as its id.
     cursor: str
@@ -28,19 +28,19 @@ class RelayEvent(Struct, gc=False):
     # The event encoded as JSON.
     body: bytes = b""
     accounts: Collection[str] = ()
-    # True if the receiver has confirmed the event, or if the event is not to be sent.
+    # True if the event needs no sending: the receiver has confirmed it, or it only serves to advance the cursor.
     is_done: bool = False
 
     @classmethod
     def of(cls, change: Change, body: bytes) -> Self:
-        """Wrap a ledger change. Changes that affect no account are ordered together, under the account id ""."""
+        """Wrap a ledger change. If it affects no account, it gets the account id "", so such events stay in order."""
         return cls(change.cursor, change.kind, change.time, body, tuple(change.balances) or (change.account_id,))
 
     @classmethod
     def rewound(cls, loss: Loss) -> Self:
-        """Create the `ledger.rewound` event for a loss.
+        """Create the `ledger.rewound` event, which tells a receiver that a restore has lost events.
 
-        Its cursor is the last surviving position in the new lineage, which no other event has.
+        To be unique, its cursor combines the position of the last surviving event with the restored ledger's prefix.
         """
         cursor = f"{loss.lineage}-{loss.rewind_to.partition('-')[2]}"
         return cls._own(cursor, "ledger.rewound", loss.time, sequence=loss.sequence, rewind_to=loss.rewind_to)
@@ -55,9 +55,9 @@ class RelayEvent(Struct, gc=False):
         return cls(cursor, kind, time_ns, msgspec.json.encode(fields))
 
     def within(self, size_bytes_max: int) -> bytes:
-        """Return the event's body, or a short form with a link to the full event if the body exceeds the limit.
+        """Return the event's body. If that is too large, return a summary with a link from which to fetch the event.
 
-        The short form keeps the kind, so that no receiver skips it as unknown.
+        The summary keeps the event's `kind`, so that a receiver that filters by kind does not overlook it.
         """
         if len(self.body) <= max(size_bytes_max, SHORT_BYTES_MAX):
             return self.body
@@ -69,7 +69,7 @@ class RelayEvent(Struct, gc=False):
 
 
 def cursor_before(cursor: str, kind: str) -> str:
-    """Return the cursor just before an event. Each event advances the cursor by either one account or one row."""
+    """Return the cursor just before an event. A cursor counts opened accounts and other events separately."""
     at = try_position(cursor)
     assert at is not None
     is_account = kind == "account.opened"

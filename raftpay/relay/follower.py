@@ -1,11 +1,11 @@
-"""Reads the ledger's change feed for one endpoint and has the events delivered, while this relay holds the lease.
+"""Reads the ledger's events for one endpoint and has them delivered. A lease ensures that only one relay does so.
 
-1. No event is skipped, unless an operator has named it.
-2. After a data loss, `ledger.rewound` is sent before any other event. That holds even if the stored position has
-   survived, because the receiver may have got later events from a relay that was lost too.
-3. If the receiver is not known to handle `ledger.rewound`, the endpoint stops instead.
-4. The position stored in the cluster takes precedence over `after`, even with a new folder. A warning then says how to
-   get earlier events.
+1. No event is skipped, except with `raftpay relay skip`.
+2. After a restore that lost events, the event `ledger.rewound` is sent before any other. It is sent even if the saved
+   cursor is older than the loss, because the receiver may have got lost events that the cursor does not cover.
+3. If the endpoint does not have `rewinds = true`, delivery stops instead of sending that event.
+4. A cursor saved in the cluster overrides the setting `after`, even on a relay with no local files. A warning then says
+   how to get earlier events.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ async def retry_until_answered(ask: Callable[[], Awaitable[Reply]]) -> Reply:
 
 
 class EventSource:
-    """Reads pages of the change feed for all endpoints of a relay, and refuses a test copy unless that is allowed."""
+    """Reads the ledger's events for all endpoints. It refuses a test copy of a ledger, unless `allows_copy`."""
 
     def __init__(self, client: AsyncClient, *, allows_copy: bool) -> None:
         self.client, self.encoder, self.allows_copy = client, ChangeEncoder(), allows_copy
@@ -66,26 +66,26 @@ class EventSource:
 
 
 def _lineage_of(page: ChangePage) -> str:
-    """Return the ledger's current lineage, which changes each time a recovery loses events."""
+    """Return the ledger's lineage: the prefix of its cursors, which changes each time a recovery loses events."""
     return page.losses[-1].lineage if page.losses else lineage_of(page.cursor)
 
 
 class EndpointFollower:
-    """Holds the lease for one endpoint, and feeds the ledger's events to its delivery queue."""
+    """Renews the lease that lets this relay serve one endpoint, and feeds the ledger's events to its delivery queue."""
 
     def __init__(self, source: EventSource, endpoint: Endpoint, sender: Sender, position: EndpointPosition) -> None:
         self._source, self._endpoint, self._takes = source, endpoint, cache(endpoint.takes)
         self.name, self.position, self.delivery = position.path.name, position, Delivery(sender, position)
-        # The error that keeps this endpoint from continuing at its position, or None.
+        # The error that says why the endpoint's cursor cannot be used, or None if it can.
         self.lost: Rejected | None = None
-        # A sender with reloaded secrets, which replaces the current sender at the next step.
+        # `Relay.reload` puts a sender with new secrets here, and `_step` then replaces the current sender with it.
         self.next_sender: Sender | None = None
         self._orders = RelayOrders()
         self._sending: asyncio.Task[None] | None = None
         self._role = ""
         if position.is_edited and not endpoint.rewinds:
-            # After a data loss, an operator edits the cursor file to say where to continue, so the loss is not
-            # announced.
+            # An operator who edits the cursor file has handled any data loss by hand. Forget which losses the receiver
+            # was told of, so that none counts as unannounced.
             position.progress.lineage = None
 
     async def run(self) -> None:
@@ -93,7 +93,7 @@ class EndpointFollower:
         position, task = self.position, asyncio.current_task()
         assert task is not None
         try:
-            # Check for cancellation explicitly, because the NATS library swallows it while closing a connection.
+            # Test for cancellation explicitly, because the NATS library can swallow a CancelledError.
             while not task.cancelling():
                 await self._step()
                 await position.save()
@@ -159,7 +159,7 @@ class EndpointFollower:
         log_line(_log, logging.WARNING, message, endpoint=self.name, kept=self.position.progress.cursor)
 
     def _end_stop(self) -> None:
-        """Resume an endpoint that stopped on HTTP 410, so that it is tried once more. A Retry-After stays in force."""
+        """Allow a new attempt if the receiver had answered HTTP 410 (Gone). A wait for Retry-After is not cut short."""
         if self.delivery.not_before == math.inf:
             self.delivery.not_before = -math.inf
 
@@ -174,11 +174,10 @@ class EndpointFollower:
         page = await self._source.page(after)
         position.progress.cursor = page.cursor if after == "end" else after
         position.progress.lineage = _lineage_of(page)
-        # If the cluster knows an endpoint with this name under another token or address, continue from its position.
-        # Starting at "end" would skip the events in between.
+        # The cluster may have a cursor for this endpoint's name from before its token or URL was changed. Continue from
+        # that cursor, because starting at "end" would skip the events since then.
         if after == "end" and namesake is not None and not page.is_copy:
-            # The position is capped at the end of the feed, because another token may have reported it and cannot be
-            # trusted.
+            # That cursor may come from another token and is not trusted, so never start beyond the end of the feed.
             earlier = namesake.progress.cursor.partition("@")[0] or page.cursor
             position.progress.cursor = min(page.cursor, earlier, key=order_of)
             position.progress.lineage = namesake.progress.lineage
@@ -208,9 +207,9 @@ class EndpointFollower:
                 self.lost = type(error)(*error.args, advice, code=error.code)
 
     async def _replay(self) -> None:
-        """Move the position back if `raftpay relay replay` has asked for that.
+        """Move the cursor back if `raftpay relay replay` has asked for that.
 
-        The position never moves forward, unless it is invalid in this ledger.
+        A replay never moves the cursor forward, unless the current cursor does not exist in this ledger.
         """
         progress, orders = self.position.progress, self._orders
         if orders.replay_time <= progress.replayed:
@@ -228,8 +227,7 @@ class EndpointFollower:
         log_line(_log, logging.INFO, "replaying", endpoint=self.name, after=cursor)
 
     async def _rewind(self) -> None:
-        """Announce the data losses that the endpoint has not been told of. Raises CursorLost if that is not
-        possible."""
+        """Send `ledger.rewound` for each data loss that is new to the receiver. Raises CursorLost if it cannot."""
         progress = self.position.progress
         cursor, announced = progress.cursor, progress.lineage
         try:
@@ -259,8 +257,7 @@ class EndpointFollower:
         if not self._endpoint.rewinds:
             then = f"run `raftpay relay skip {self.name} {event.cursor}`"
             if not self.position.reply.is_kept:
-                # The suggested cursor uses the new lineage, so that it differs from the file's content and counts as an
-                # edit.
+                # Suggest the cursor with its new prefix. The relay notices an edit only if the file's text changes.
                 place = f"{lineage_of(event.cursor)}-{after.partition('-')[2]}" if order_of(after) else "@0"
                 then = f"write {place} into its position file"
             why = (
@@ -273,7 +270,7 @@ class EndpointFollower:
         log_line(_log, logging.WARNING, "rewound after a loss", endpoint=self.name, sequence=sequence)
 
     async def _pages(self) -> AsyncIterator[list[RelayEvent]]:
-        """Yield pages of events to send. Stop if a recovery has changed the ledger's history, so `_rewind` can run."""
+        """Yield pages of events to send. End when a recovery loses events, so that the caller can announce that."""
         source, cursor, skips = self._source, self.position.progress.cursor, set(self._orders.skips)
         with contextlib.suppress(CursorLost):
             while True:

@@ -1,14 +1,13 @@
-"""Connects to NATS, creates the stream if needed, and publishes events to JetStream, many at a time.
+"""Connects to NATS, creates the stream if needed, and publishes events to JetStream in order, many at a time.
 
-1. The stream drops a repeated message by its Nats-Msg-Id, within its duplicate window.
-2. One message is sent first. The next messages are sent together, and each names the stream sequence that it must
-   follow. So if a message is lost or refused, the stream refuses the rest, and none overtakes it.
-3. Another publisher could fill that gap. So several messages are in flight only if this endpoint is the stream's only
-   publisher. Nats-Expected-Last-Msg-Id would not have this weakness, but a mismatch takes down a replicated stream of
-   NATS 2.15.
-4. In NATS 2.10, the leader of a replicated stream remembers the id of a message that it has refused. It calls the next
-   attempt a duplicate with sequence 0, and later "in process". That is not an acknowledgement, so the event gets a new
-   id.
+1. Each message has a Nats-Msg-Id, by which the stream drops repeats within its duplicate window.
+2. One message is sent alone, to learn the stream's sequence number. The next ones are sent together, and each names the
+   sequence number that it must follow. If one is lost or refused, the stream therefore refuses all later ones.
+3. A message from another publisher could take a lost message's sequence number, and let the later ones through. So
+   messages are sent together only if this endpoint is the stream's only publisher. The header Nats-Expected-Last-Msg-Id
+   would avoid that risk, but in NATS 2.15 a mismatch takes down a replicated stream.
+4. In NATS 2.10, a replicated stream remembers the id of a message that it has refused. It answers a retry with
+   "duplicate" and sequence 0, or with "in process", without storing it. The event is then sent with a new id.
 """
 
 import asyncio
@@ -46,13 +45,13 @@ _NO_ANSWER: Final = "NATS has not described the stream; the relay will ask again
 _CLOSE_S_MAX: Final = 1.0
 _SERVER: Final = re.compile(r"((?:nats|tls)://)(?:(.*)@)?([^@]+)")
 _CREDENTIALS: Final = re.compile(r"-\s+(eyJ[\w.=-]+)\s+-.*-\s+(SU[A-Z2-7]{56})\s+-", re.DOTALL | re.ASCII)
-Options = dict[str, Any]  # These are the keyword arguments of Client.connect, which have many types.
+Options = dict[str, Any]  # The keyword arguments for connecting a NATS client, which have many types.
 
 
 class _Check(NamedTuple):
-    """Caches whether a stream may have several messages in flight."""
+    """The cached result of checking whether it is safe to send several messages to a stream at once."""
 
-    # The reason why the stream gets only one event at a time, or "".
+    # The reason why the stream must get only one event at a time, or "" if there is none.
     obstacle: str
     # The monotonic time of the check.
     time: float
@@ -62,7 +61,7 @@ class _Check(NamedTuple):
 def _credentials_in(path: Path) -> Options:
     """Read a NATS .creds file, and return the connect options that log in with it.
 
-    The file has a user's JWT and NKey seed. The seed is the base32 of two type bytes, an Ed25519 key and a checksum.
+    The file contains a JWT and a base32 seed. The decoded seed is two type bytes, an Ed25519 key and a checksum.
     """
     try:
         found = _CREDENTIALS.search(path.read_text("utf-8", errors="replace"))
@@ -75,7 +74,7 @@ def _credentials_in(path: Path) -> Options:
 
 
 def _connect_options(server: str) -> list[Options]:
-    """Return the connect options for a server URL: two variants if its password may or may not be percent-encoded."""
+    """Return the sets of connect options to try for a URL. A password with % is tried both decoded and as written."""
     found = _SERVER.fullmatch(server)
     if found is None:
         raise ConfigError("url: expected nats://HOST:PORT or tls://HOST:PORT; several are separated by commas")
@@ -88,8 +87,8 @@ def _connect_options(server: str) -> list[Options]:
 class NatsConnection:
     """Connects to one of an endpoint's NATS servers, logs in, and creates the stream if it is missing.
 
-    `subjects` holds the subjects of all endpoints that use the same stream. `on_closed` is called when the connection
-    breaks. The constructor raises ConfigError.
+    `subjects` lists the subjects of all endpoints that use the same stream. `on_closed` is called when the connection
+    breaks. The constructor raises ConfigError for an invalid URL, credentials file or certificate.
     """
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str], on_closed: Callable[[], None]) -> None:
@@ -98,7 +97,7 @@ class NatsConnection:
         )
         self._options = _credentials_in(folder / endpoint.credentials_file) if endpoint.credentials_file else {}
         if endpoint.ca_file or endpoint.certificate_file or endpoint.key_file or "tls://" in endpoint.url:
-            # With a TLS context, the library refuses a server without TLS before it sends anything.
+            # Passing a TLS context makes the NATS library refuse a server without TLS, before it sends credentials.
             self._options["tls"] = endpoint.tls(folder)
         self._endpoint, self._subjects, self._on_closed = endpoint, subjects, on_closed
         self.client: Client | None = None
@@ -115,7 +114,7 @@ class NatsConnection:
         async def closed() -> None:
             self._on_closed()
 
-        # Reconnects are disabled because the relay retries by itself, so no event waits in the library's buffer.
+        # Disable the library's reconnects, which would buffer events. The relay does its own retrying.
         once: Options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
         for _ in range(len(self._ways)):
             await self.aclose()
@@ -138,7 +137,7 @@ class NatsConnection:
         try:
             found = (await streams.stream_info(name)).config.num_replicas or 1
         except nats.js.errors.NotFoundError:
-            # Leave out subjects that a wider subject covers, because NATS refuses a stream with overlapping subjects.
+            # If both "a" and "a.b" are subjects, keep only "a", because NATS refuses overlapping subjects in a stream.
             widest = {one for one in self._subjects if not any(one.startswith(f"{other}.") for other in self._subjects)}
             subjects = sorted(f"{one}.>" for one in widest)
             window_s = self._endpoint.duplicate_window_s or _DUPLICATE_WINDOW_DEFAULT_S
@@ -149,14 +148,14 @@ class NatsConnection:
                 raise DeliveryError(f"replicas of the stream {name}: found {found}, expected {replicas}; {advice}")
 
     async def is_own(self, stream: str) -> bool:
-        """Return whether several events may be in flight to the stream. Returns False while that is not known."""
+        """Return whether it is known to be safe to send several events to the stream at once. The answer is cached."""
         last = self._checks.get(stream)
         if last is not None and time.monotonic() < last.time + last.valid_s:
             return not last.obstacle
         try:
             obstacle, valid_s = await self._find_obstacle(stream), _CHECK_AGAIN_S
         except nats.errors.Error:
-            # A request that lacks permission also gets no reply, but the server reports the violation separately.
+            # Without permission the request just times out. The real reason arrives through the error callback.
             if "permissions violation" in self.error.lower():
                 obstacle, valid_s = "the relay may not read the stream's description", math.inf
             else:
@@ -170,13 +169,13 @@ class NatsConnection:
         return not obstacle
 
     async def _find_obstacle(self, stream: str) -> str:
-        """Return why messages to the stream must not name an expected sequence, or "". Raises the library's errors."""
+        """Return why the stream must get one event at a time, or "" if it need not. NATS errors propagate."""
         assert self.client is not None
         config = (await self.client.jetstream().stream_info(stream)).config
         if config.subjects != [f"{self._endpoint.subject}.>"] or config.sources:
             return "the stream may be shared"
-        # A republished copy keeps the expected-sequence header. A stream that gets the copy would check that header
-        # against its own sequence, and drop the event.
+        # Events that are sent together carry the header Nats-Expected-Last-Sequence, and a republished copy keeps it.
+        # The stream that gets the copy would compare the header with its own sequence number, and drop the event.
         if config.republish:
             return "the stream republishes its messages"
         version = self.client.connected_server_version
@@ -219,7 +218,7 @@ class _Ack(Struct, frozen=True, gc=False):
 class _Attempts(Struct):
     """Tracks the failed attempts to publish one event that the stream has not stored yet."""
 
-    # The number of message ids that NATS has blocked without storing the event (rule 4 of the module docstring).
+    # How often the event needed a new message id, because NATS treated the old id as used without storing the event.
     spent_ids: int = 0
     # True if the stream definitely refused the last attempt.
     is_refused: bool = False
@@ -233,7 +232,7 @@ _FIRST: Final = _Attempts()
 class JetStreamSender:
     """Publishes one endpoint's events to a JetStream stream.
 
-    `subjects` holds the subjects of all endpoints that use the same stream. The constructor raises ConfigError.
+    `subjects` lists the subjects of all endpoints that use the same stream. Invalid settings raise ConfigError.
     """
 
     concurrency = 1
@@ -243,19 +242,22 @@ class JetStreamSender:
         self._connection = NatsConnection(endpoint, folder, subjects, self._answered.set)
         self.events_max = self._in_flight = endpoint.in_flight
         self._inbox, self._published = "", 0
-        # `_acks` holds the acknowledgement of each message in flight, by reply subject. `_missing` counts those still
-        # due.
+        # Maps each sent message's reply subject to its acknowledgement, or to None until that arrives.
         self._acks: dict[str, _Ack | None] = {}
         self._missing = 0
         self._attempts: dict[str, _Attempts] = {}
-        # The time since which the stream has answered every message, but called some ids "in process".
+        # The monotonic time of the first "message id in process" reply since the last connection error, or infinity. If
+        # such replies persist, the events get new message ids.
         self._doubted_at = math.inf
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
-        """Publish the events, and return how many from the start were stored. 0 means retry. Raises DeliveryError."""
+        """Publish the events, and return how many leading events were stored. With 0, the caller should retry at once.
+
+        Raises DeliveryError if the caller should wait before it retries.
+        """
         async with self._connected() as client:
             (first,) = acks = await self._publish(client, events[:1])
-            # Only the acknowledgement of a new message, not of a duplicate, gives the stream's last sequence number.
+            # Sending the rest together needs the stream's last sequence number. A duplicate's reply has an older one.
             is_new = bool(first.seq) and not first.duplicate
             is_wide = is_new and self._in_flight > 1 and await self._connection.is_own(first.stream)
             self.events_max = self._in_flight if is_wide else 1
@@ -273,8 +275,7 @@ class JetStreamSender:
         return count
 
     async def send_test(self) -> None:
-        """Publish a test event, but only while the stream is idle, so it cannot disturb the order. Raises
-        DeliveryError."""
+        """Publish a test event. Raises DeliveryError if the stream is busy, as the test could disturb the order."""
         async with self._connected() as client:
             (ack,) = await self._publish(client, [RelayEvent.test()], 0)
             if ack.error and ack.error.err_code == _WRONG_SEQUENCE:
@@ -290,7 +291,7 @@ class JetStreamSender:
             async with asyncio.timeout(ANSWER_S_MAX):
                 yield await self._client()
         except Exception as error:
-            # Catch everything, because the library lets errors of any type through, for example if a reply is not JSON.
+            # Any exception is caught because the NATS library does not wrap them all, such as for a non-JSON reply.
             why = str(error) if isinstance(error, DeliveryError) else self._connection.error or str(error)
             self._doubted_at = math.inf
             for tried in self._attempts.values():
@@ -307,8 +308,7 @@ class JetStreamSender:
         return client
 
     async def _publish(self, client: Client, events: Sequence[RelayEvent], after: int | None = None) -> list[_Ack]:
-        """Publish events and wait for their acknowledgements. `after` is the sequence that the first event must
-        follow."""
+        """Publish events and await the replies. `after`, if given, must be the stream's last sequence number."""
         subject, room = self._endpoint.subject, _IN_FLIGHT_BYTES_MAX
         bytes_max = min(self._endpoint.bytes_max or BYTES_MAX, client.max_payload) - _HEADER_BYTES - len(subject)
         self._acks, self._missing = {}, 0
@@ -336,7 +336,7 @@ class JetStreamSender:
         return [ack for ack in self._acks.values() if ack is not None]
 
     async def _take(self, message: Msg) -> None:
-        """Record an acknowledgement. Any subscriber may reply, so only replies from a stream or the server count."""
+        """Record JetStream's reply to a published event. Replies from ordinary subscribers are ignored."""
         try:
             ack = _decode(message.data)
         except ValueError:
@@ -349,9 +349,9 @@ class JetStreamSender:
             self._answered.set()
 
     def _handle_refusals(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, is_first: bool) -> None:
-        """Adjust the next attempt for the events that the stream did not store.
+        """Prepare the retry of events that the stream did not store, by giving them a new id or a shorter body.
 
-        Raises DeliveryError if an immediate retry cannot help.
+        Raises DeliveryError if nothing was stored and an immediate retry would fail again.
         """
         problems = []
         for event, ack in zip(events, acks, strict=False):
@@ -368,8 +368,7 @@ class JetStreamSender:
             problems.append(None if is_fixed else problem)
         if is_first and problems[0]:
             if not problems[0].err_code:
-                # Force a reconnect, because another server may reach the stream, or the stream may have to be created
-                # again.
+                # Clearing the inbox forces a reconnect, which tries another server and recreates a missing stream.
                 self._inbox = ""
             raise DeliveryError(problems[0].description)
 

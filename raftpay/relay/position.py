@@ -1,11 +1,13 @@
-"""Tracks an endpoint's position and lease, which the cluster stores, and keeps a copy in the relay's folder.
+"""Tracks an endpoint's cursor, and the lease that lets one relay serve it. The cursor is saved in two places.
 
-1. The file NAME holds the cursor. NAME.state holds what the relay last wrote, so a manual edit is noticed and obeyed.
-2. Otherwise the more recent position wins. That may be the folder's, because a restore rolls back the cluster's
-   position (server/relay_positions.py).
-3. While the cluster cannot store a position, only the folder stores it, and the endpoint has no lease.
-4. If the cluster itself holds a lease from its backup target, the relay stops before that lease ends. Otherwise it
-   could deliver lost events after the relay of a successor cluster has announced the loss.
+1. The cluster stores the cursor and the lease. The relay also writes the cursor to a local file named after the
+   endpoint. A second file, NAME.state, records what it wrote, so that an operator's edit is noticed and obeyed.
+2. Otherwise the more recently saved cursor wins. That can be the local one, because a restore rolls back the cursor in
+   the cluster (server/relay_positions.py).
+3. While the cluster cannot store cursors, only the local file is used, and the endpoint has no lease.
+4. The cluster may itself need a lease, from its backup storage, to keep a standby from taking over. The relay stops
+   sending before that lease ends. Otherwise it could deliver lost events after the standby's relay has announced their
+   loss.
 """
 
 import asyncio
@@ -35,43 +37,44 @@ _log: Final = logging.getLogger("raftpay.relay")
 REPORT_S: Final = 1.0
 IDLE_REPORT_S: Final = 4.0
 _DEADLINE_S: Final = 4.0
-# The permission to send is renewed after this fraction of its length, but no more often than the minimum interval.
+# A relay may send only for a limited time after each report to the cluster. It reports again after this fraction of
+# that time, but waits at least _RENEWAL_S_MIN seconds.
 _RENEWAL_SHARE: Final = 0.4
 _RENEWAL_S_MIN: Final = 0.2
-# The first seconds of a cluster's lease are needed to renew it without a break. Only the rest can be reserved for
-# requests in flight.
+# The relay stops sending some time before the cluster's lease ends, so that its last requests can finish. That margin
+# always leaves this many seconds of the lease usable, which is enough to renew it without a pause.
 _UNRESERVED_S: Final = 5.0
 # A single thread writes all position files, so that the writes stay in order.
 _disk: Final = ThreadPoolExecutor(1)
 
 
 class _State(Struct, frozen=True):
-    """Holds the content of the file NAME.state, which records what the relay last saved."""
+    """The content of an endpoint's .state file, which records what the relay last saved."""
 
     target: str
-    # The time of the cluster's last position record that this state includes.
+    # The time at which the cluster last stored this endpoint's cursor, as far as this relay knows.
     time: int
     cursor: str
     lineage: str | None
     replayed: int
-    # The cursor file's content before this save. The cursor file is written second, so it may still have this value.
+    # The cursor file's content before this save. A crash can leave that content in place, and it is no manual edit.
     previous: str = ""
 
 
 def sending_time_s(reply: RelayReply) -> float:
-    """Return for how many seconds after its report the holder of an endpoint's lease may start requests."""
+    """Return for how many seconds a relay may start requests, counted from the report that `reply` answers."""
     own_s, lease = LEASE_S / 2 if reply.is_kept else math.inf, reply.cluster_lease
     if lease is None:
         return own_s
-    # Reserve time for the last request to be answered before a successor cluster can open its ledger.
+    # Stop early enough that the last request is answered before the lease ends and a standby can take over.
     reserved_s = min(ANSWER_S_MAX, lease.length_s / 2, max(0.0, lease.length_s - _UNRESERVED_S))
     return min(own_s, lease.left_s - reserved_s)
 
 
 class EndpointPosition:
-    """Holds one endpoint's cursor and lease, and saves them in the cluster and in the relay's folder.
+    """Tracks one endpoint's cursor and lease, and saves the cursor both in the cluster and in a local file.
 
-    `path` is the cursor file, which is named after the endpoint. The constructor raises ConfigError.
+    `path` is that file, which is named after the endpoint. The constructor raises ConfigError if it cannot be read.
     """
 
     def __init__(self, path: Path, *, target: str, holder: str) -> None:
@@ -84,7 +87,8 @@ class EndpointPosition:
         self.is_edited = state is not None and cursor not in (state.cursor, state.previous)
         # The endpoint's progress. Its cursor is "" until a starting position has been chosen.
         self.progress = RelayProgress(cursor, lineage_of(cursor) if try_position(cursor) else None)
-        # `replaces` is the endpoint's `target` hash from before its configuration was changed, or "".
+        # `replaces` is the hash of the endpoint's settings at the last save, or "". If the settings have changed since,
+        # the cluster deletes the cursor that it stored under that hash.
         self._time, self.replaces = 0, ""
         if state is not None:
             self.progress = RelayProgress(cursor if self.is_edited else state.cursor, state.lineage, state.replayed)
@@ -103,12 +107,12 @@ class EndpointPosition:
 
     @property
     def is_held(self) -> bool:
-        """Return whether this relay may start a request. That ends well before another relay can take the lease."""
+        """Return whether this relay may send now. This turns false well before another relay can take the lease."""
         return self._now_s() < self._held_until
 
     @property
     def is_mine(self) -> bool:
-        """Return whether the cluster's last reply, however old, left the endpoint to this relay."""
+        """Return whether the cluster's last reply, however old, gave this relay the lease or required none."""
         return not self.reply.is_kept or (self.reply.record is not None and self.reply.record.holder == self._holder)
 
     @property
@@ -121,9 +125,9 @@ class EndpointPosition:
         self._reported_at = -math.inf
 
     async def report(self, client: AsyncClient, *, is_leaving: bool = False) -> None:
-        """Store the progress in the cluster and renew the lease, unless another relay holds the lease or is ahead.
+        """Store the cursor in the cluster and renew the lease. Raises ClientError.
 
-        Raises ClientError.
+        The cluster stores nothing if another relay holds the lease, or has stored a cursor that this one has not seen.
         """
         self._reported, self._reported_at = replace(self.progress), (began := self._now_s())
         progress = self._reported if self._reported.cursor else None
@@ -143,8 +147,7 @@ class EndpointPosition:
             self._time, self.is_edited = self.reply.record.time if self.reply.record else self._time, False
 
     def follow(self, record: RelayRecord) -> None:
-        """Adopt the position that another relay has reported, if it takes precedence. Call this only while not
-        sending."""
+        """Adopt the cursor stored in the cluster, unless the local one takes precedence. Do not call while sending."""
         if self.is_edited and not record.is_held:
             self.progress.replayed = record.progress.replayed
             return
@@ -157,7 +160,7 @@ class EndpointPosition:
         """Write the position to the relay's folder if it has changed. Raises ConfigError."""
         progress = self.progress
         state = _State(self._target, self._time, progress.cursor, progress.lineage, progress.replayed, self._written)
-        # A manually edited cursor is not saved, so that it still counts as an edit until the cluster has stored it.
+        # Do not save while a manual edit is pending. Saving would hide the edit before the cluster has stored it.
         if state.cursor and state != self._saved and not self.is_edited:
             self._saved, self._written = state, state.cursor
             await asyncio.shield(asyncio.wrap_future(_disk.submit(self._write, state)))

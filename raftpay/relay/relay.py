@@ -88,8 +88,8 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
             return WebhookSender(endpoint, folder)
         near = [one for one in endpoints.nats.values() if one.url == endpoint.url]
         if sum(f"{one.subject}.".startswith(f"{endpoint.subject}.") for one in near) > 1:
-            # Send one event at a time: another endpoint publishes within these subjects, and the stream does not show
-            # that.
+            # Another endpoint publishes under the same subject. Sending several events at once is safe only for a
+            # stream's sole publisher, and the stream's configuration does not reveal the second one.
             endpoint = replace(endpoint, in_flight=1)
         return JetStreamSender(endpoint, folder, [one.subject for one in near if one.stream == endpoint.stream])
     except ConfigError as error:
@@ -97,16 +97,15 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
 
 
 async def send_test(sender: Sender) -> None:
-    """Send one test event through the sender, and close the sender. Raises DeliveryError."""
     async with contextlib.aclosing(sender):
         await sender.send_test()
 
 
 @contextlib.contextmanager
 def _holding(positions: Path) -> Iterator[str]:
-    """Lock the positions folder, and yield the name under which this relay holds leases.
+    """Lock the folder of cursor files, and yield the name by which the cluster identifies this relay.
 
-    The name survives a restart, so a restarted relay need not wait for its own lease to expire.
+    The name stays the same after a restart, so a restarted relay need not wait for its own leases to expire.
     """
     with contextlib.ExitStack() as stack:
         try:
@@ -126,7 +125,7 @@ def _holding(positions: Path) -> Iterator[str]:
 class Relay:
     """Delivers the ledger's events to all configured endpoints.
 
-    `folder` contains the configuration file. `allows_copy` permits sending the events of a test copy of a ledger.
+    `folder` is the configuration file's directory. `allows_copy` permits sending the events of a test copy of a ledger.
     """
 
     def __init__(self, client: AsyncClient, endpoints: Endpoints, folder: Path, *, allows_copy: bool = False) -> None:
@@ -134,8 +133,10 @@ class Relay:
         self.followers: list[EndpointFollower] = []
 
     async def run(self) -> None:
-        """Deliver events until cancelled. Raises ConfigError, or Rejected if the nodes refuse the token or all
-        cursors."""
+        """Deliver events until cancelled.
+
+        Raises ConfigError for bad settings, and Rejected if the token is refused or no endpoint has a usable cursor.
+        """
         positions = self._folder / self._endpoints.positions
         with _holding(positions) as holder:
             for name, endpoint in self._endpoints.by_name.items():
@@ -162,7 +163,7 @@ class Relay:
                 raise lost[0]
 
     def reload(self) -> None:
-        """Reload every endpoint's secrets and certificates. The ledger client rereads its own on each connection."""
+        """Reload every endpoint's secrets and certificates. The credentials for the cluster need no reload."""
         for follower in self.followers:
             try:
                 follower.next_sender = sender_of(self._endpoints, follower.name, self._folder)

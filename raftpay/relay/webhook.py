@@ -23,7 +23,7 @@ from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Webh
 from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
 from raftpay.times import timestamp_of
 
-# The default batch size stays below 1 MiB, which is the default request limit of nginx.
+# The default size limit of a batch. It is below 1 MiB, which is the largest request that nginx accepts by default.
 BATCH_BYTES: Final = 1_000_000
 RETRY_AFTER_S_MAX: Final = 86_400.0
 # After an HTTP 413 (request too large), the relay sends smaller batches for this long.
@@ -37,7 +37,7 @@ _RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'
 def _secrets_in(path: Path) -> list[bytes]:
     """Read the signing secrets from a file, one per line.
 
-    Requests are signed with every secret, so a receiver can switch to a new secret at any time while both are listed.
+    Each request gets one signature per secret. To rotate secrets, list the old and the new until the receiver switches.
     """
     try:
         secrets = [
@@ -82,7 +82,7 @@ def parse_retry_after(retry_after: str) -> float:
 
 
 class WebhookSender:
-    """Posts signed events to one webhook. `folder` contains the configuration file. Raises ConfigError on creation."""
+    """Posts signed events to one webhook. Files are relative to `folder`. Invalid settings raise ConfigError."""
 
     def __init__(self, endpoint: Webhook, folder: Path) -> None:
         self._url, login = _url_of("url", endpoint.url)
@@ -95,7 +95,7 @@ class WebhookSender:
         self._headers = {"Content-Type": "application/json", "User-Agent": f"raftpay/{raftpay.__version__}"}
         self._headers |= {"Authorization": login} if login else {}
         self._proxy_headers = {"Proxy-Authorization": proxy_login} if proxy_login else {}
-        # Plain HTTP sends no CONNECT request, so the proxy's headers go into each request.
+        # Only HTTPS opens a tunnel through the proxy. With plain HTTP, each request must carry the proxy's credentials.
         if self._url.scheme == "http":
             self._headers |= self._proxy_headers
         self.events_max, self.concurrency = endpoint.batch or 1, endpoint.concurrency
@@ -105,10 +105,13 @@ class WebhookSender:
         self._session: aiohttp.ClientSession | None = None
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
-        """Post the events, and return how many from the start got a 2xx reply. 0 means retry. Raises DeliveryError."""
+        """Post as many leading events as fit one request, and return that count. Raises DeliveryError on failure.
+
+        The result is 0 if the request was too large. The caller should then retry, and the batch will be smaller.
+        """
         bodies = self._fitting(events)
         status, retry_after = await self._post(events[: len(bodies)], bodies)
-        # A 413 with Retry-After is temporary, so the request is made smaller only if that header is missing.
+        # Shrink the request after HTTP 413 (too large), unless a Retry-After header says that the refusal is temporary.
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and not retry_after:
             if len(bodies) > 1:
                 self._smaller_bytes, self._smaller_until = sum(map(len, bodies)) // 2, time.monotonic() + _SMALLER_S
@@ -138,8 +141,7 @@ class WebhookSender:
     def _signed(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
         id_, kind, data = events[0].cursor, events[0].kind, bodies[0]
         if self._is_batch:
-            # A batch's id is a hash of all its cursors, so that a retry with more events is not mistaken for a
-            # duplicate.
+            # Hash all cursors into the id. A retry can have more events, and must not look like a duplicate.
             cursors = " ".join(event.cursor for event in events).encode()
             id_, kind, data = (
                 f"batch-{blake2b(cursors, digest_size=16).hexdigest()}",
@@ -174,8 +176,7 @@ class WebhookSender:
                 # A large body is passed as a stream, because aiohttp warns about bytes objects above 1 MiB.
                 data=body if len(body) <= BATCH_BYTES else io.BytesIO(body),
                 headers=headers,
-                # Redirects are not followed, because they would send events to a URL that the configuration does not
-                # name.
+                # A redirect could send payment data to a URL that the operator never configured.
                 allow_redirects=False,
                 proxy=self._proxy,
                 proxy_headers=self._proxy_headers or None,
@@ -188,8 +189,7 @@ class WebhookSender:
         except aiohttp.ClientConnectorError as error:
             raise DeliveryError(f"no connection: {error.os_error}") from error
         except Exception as error:
-            # aiohttp lets other error types through. Only the type is reported, because the text may quote a secret in
-            # the URL.
+            # aiohttp also raises other exceptions. Report only the type, since the message may quote a secret URL.
             raise DeliveryError(f"no valid answer ({type(error).__name__})") from error
 
     async def aclose(self) -> None:
