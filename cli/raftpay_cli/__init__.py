@@ -1,7 +1,7 @@
-"""The `raftpay` command line, whose console script is `main`.
+"""The `raftpay` command line, whose entry point is `main`.
 
-The commands are in four packages that match the sections of `raftpay --help`, and each is imported only when it is
-called. The modules at this level are shared by all commands.
+The commands are in four packages, one for each section of `raftpay --help`. A command's module is imported only when
+the command is called. The modules directly in this package are shared by all commands.
 """
 
 from raftpay_cli.root import main

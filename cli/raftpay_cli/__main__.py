@@ -1,4 +1,4 @@
-"""Makes `python -m raftpay_cli` run `raftpay`, so that a local cluster can start nodes with its own interpreter."""
+"""Makes `python -m raftpay_cli` run `raftpay`. A local cluster starts its nodes this way, to use the same Python."""
 
 import sys
 

@@ -1,9 +1,8 @@
 """Parses and formats amounts of money on the command line, and refuses any amount that could mean two things.
 
-In a currency with cents, 1234 could mean 1234.00 or 12.34, and the wrong reading pays a hundred times too much. So an
-amount without a decimal point is refused there, unless --minor declares minor units. In a currency without decimals
-(JPY) both readings are the same, so whole numbers are accepted. Regional forms such as 1.234,50 or €5 are parsed as
-they are in payment files.
+In a currency with cents, 1234 could mean 1234.00 or 12.34, and the wrong reading pays a hundred times too much. So a
+whole number is refused for such a currency, unless the user passes --minor. For a currency without decimals, such as
+JPY, whole numbers are accepted. Regional forms such as 1.234,50 or €5 are parsed by the same rules as in payment files.
 """
 
 import re
@@ -23,12 +22,12 @@ _UNITS: Final = "raftpay.units"
 
 
 def use_units(ask: Callable[[], Units]) -> None:
-    """Register a function that fetches the decimals of custom currencies. It is called lazily, and at most once."""
+    """Register `ask`, which fetches the decimals of custom currencies. `decimals` calls it once, when first needed."""
     click.get_current_context().meta[_UNITS] = cache(ask)
 
 
 def decimals(currency: str) -> int:
-    """Return how many decimals a currency has. Raises ClientError if the cluster must be asked and that fails."""
+    """Return how many decimals a currency has. A custom currency needs the cluster, so this can raise ClientError."""
     context = None if not currency or currency in FIXED else click.get_current_context(silent=True)
     return decimals_of(currency, context.meta.get(_UNITS, dict)() if context else NO_UNITS)
 
@@ -61,8 +60,8 @@ def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor:
 
 def _plain(text: str, currency: str) -> str:
     found, places = notation.split_amount(text), decimals(currency)
-    # Leave suspicious forms unchanged so that they are refused: a shell turns $1.50 into .50, and "12 345" may be two
-    # separate arguments.
+    # Do not normalize these two forms, so that the parser refuses them. ".50" is what a shell makes of $1.50, and "12
+    # 345" may have been meant as two arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
     if places >= 3 and re.fullmatch(r"[0-9]+\.[0-9]{3}", text):

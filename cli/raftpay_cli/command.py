@@ -3,9 +3,8 @@
 Global options are accepted before and after a command's name, so `raftpay --json status` equals `raftpay status
 --json`. Their values are collected in `CliSettings`, which a command receives through `@pass_settings`.
 
-Click silently uses the last value of a repeated option. Scripts rely on that to override a setting, so it is allowed
-with a warning. But if the option names a change to the ledger, the command is refused, because success would claim work
-that was not done.
+Click silently uses the last value of a repeated option. Scripts rely on that, so a repeat usually gets only a warning.
+But `--void A --void B` would report success after voiding only B, so repeating such an option is an error.
 """
 
 import copy
@@ -20,7 +19,7 @@ import click
 
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
 
-# For each command, the options whose value names a change to the ledger. Repeating one is an error, not a warning.
+# For each command, the options that say what it acts on. Repeating one with another value is an error.
 SUBJECT_OPTIONS: Final = {
     "account load": ("--sheet",),
     "pay": ("--sheet",),
@@ -30,12 +29,12 @@ SUBJECT_OPTIONS: Final = {
 
 
 def check_repeats(context: click.Context, words: list[str]) -> None:
-    """Warn if a single-value option was repeated in `words`, or raise click.UsageError if it is in SUBJECT_OPTIONS."""
+    """Warn if `words` gives an option two different values. If it is in SUBJECT_OPTIONS, raise UsageError."""
     if context.resilient_parsing:
         return
     options = [each for each in context.command.params if isinstance(each, click.Option)]
     given = _all_values(context, options, words)
-    # Global options may also have come before the command's name. Track them in `meta`, which all contexts share.
+    # `meta` is shared between a group and its command, so this finds options given before the command's name too.
     earlier = context.meta.setdefault(__name__, {})
     for option in options:
         if option.is_flag or option.name not in given:
@@ -73,7 +72,7 @@ def _report_repeat(context: click.Context, option: click.Option) -> None:
 
 
 def parse_bootstrap_id(founding: str) -> int:
-    """Parse a bootstrap id, which users type in hexadecimal. Raises click.BadParameter."""
+    """Parse the hexadecimal id that a cluster got when it was bootstrapped. Raises click.BadParameter."""
     if not re.fullmatch("(0x)?[0-9a-f]{1,16}", founding.strip().lower()):
         raise click.BadParameter(f"found {founding!r}, expected a bootstrap id as `raftpay backup list` shows it")
     return int(founding, 16)
@@ -99,7 +98,7 @@ class Duration(click.FloatRange):
 
 
 def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """Return a callback that stores an option's value in CliSettings. An omitted option keeps its earlier value."""
+    """Return a click callback that stores an option's value in this field of CliSettings, if the option was given."""
 
     def keep(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         settings = context.ensure_object(CliSettings)
@@ -110,7 +109,7 @@ def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]
 
 
 def global_options() -> list[click.Parameter]:
-    """Return the options that every command accepts, as new objects, because click ties a parameter to one command."""
+    """Return the options that every command accepts. Each call builds new objects, as commands cannot share them."""
     return [
         click.Option(
             ["--config"],
@@ -184,8 +183,7 @@ class CliCommand(click.Command):
 
 
 class CliGroup(click.Group):
-    """A click group whose commands accept the global options, and which suggests a correction for a mistyped
-    command."""
+    """A click group whose commands accept the global options. It suggests a correction for a mistyped command."""
 
     command_class = CliCommand
     group_class = type
@@ -232,7 +230,7 @@ def data_option(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def lineage_option(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the option --lineage to a command that runs a gateway."""
+    """Add the option --lineage, which lets an HTTP gateway accept writes after a recovery that lost data."""
     return click.option(
         "--lineage",
         type=click.IntRange(0, 2**64 - 1),

@@ -1,7 +1,7 @@
 """The exit codes of the command line, their meanings, and the mapping from errors to codes.
 
-`raftpay --help`, docs/reference/cli.md and the error handler in root.py all derive from this module. Scripts act on
-exit codes, so no code may suggest repeating a change that has already happened.
+`raftpay --help`, docs/reference/cli.md and the error handler in root.py all derive from this module. Scripts retry
+based on exit codes, so a command that has changed something must never exit with a code that means "nothing happened".
 """
 
 from dataclasses import dataclass
@@ -47,7 +47,7 @@ class Done:
     code: ExitCode
 
 
-# The first matching error class decides the exit code. Any other raftpay error comes from a node or its disk.
+# The exit code for each class of error; the first match wins. Any other raftpay error gives NODE_FAILED.
 _OF_ERROR: tuple[tuple[type[RaftpayError], ExitCode], ...] = (
     (ConfigError, ExitCode.USAGE),
     (QueryError, ExitCode.USAGE),
@@ -58,7 +58,6 @@ _OF_ERROR: tuple[tuple[type[RaftpayError], ExitCode], ...] = (
 
 
 def exit_code_of(error: RaftpayError) -> ExitCode:
-    """Return the exit code for a command that ends with this error."""
     for kind, code in _OF_ERROR:
         if isinstance(error, kind):
             return code

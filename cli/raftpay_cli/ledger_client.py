@@ -31,8 +31,8 @@ Query = TypeVar("Query", bound=msgspec.Struct)
 def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Iterator[Client]:
     """Open a client for the cluster that the global options select.
 
-    With --local the client uses a single node, because answers from replicas with different lag would be inconsistent.
-    With `follows_switch` it also finds a standby that has taken over (see `payment_addresses`).
+    With --local, all reads go to one node, because nodes lag by different amounts and would give inconsistent answers.
+    With `follows_switch`, the client also finds a standby cluster that has taken over, if --address lists it.
     """
     addresses = payment_addresses(settings) if follows_switch and not settings.is_local else settings.addresses()
     connect = partial(
@@ -54,7 +54,10 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Itera
 
 
 def payment_addresses(settings: CliSettings) -> list[str]:
-    """Return the addresses for payments, including a standby's if --address lists it. Warn if they are a test copy."""
+    """Return the node addresses to send payments to, including those of a standby cluster if --address lists them.
+
+    Print a warning if the cluster is a test copy, whose payments are not real.
+    """
     certificate = settings.certificate()
     if len(settings.given_addresses) > 1:
         addresses = ledger_addresses(list(settings.named_addresses().values()), certificate=certificate)
@@ -102,7 +105,7 @@ def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]
 
 
 def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:
-    """Convert an outcome to JSON: its result, the reason for an earlier refusal, and the leg or condition at fault."""
+    """Convert an outcome to JSON. Besides the result, it names any earlier refusal of the id, and any failed leg."""
     reason = None if outcome.reason is None else outcome.reason.wire_name
     value = {**result_json(event_id, outcome.result, outcome.timestamp), "reason": reason}
     if isinstance(outcome, TransactionOutcome):
@@ -111,8 +114,7 @@ def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:
 
 
 def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
-    """Print why the ledger refused an event, with the leg or condition and any earlier refusal. Return the exit
-    code."""
+    """Print a refusal, with the failed leg or condition and any earlier refusal of the id. Return the exit code."""
     if isinstance(outcome, TransactionOutcome):
         parts = {"leg": outcome.leg, "condition": outcome.condition}
         event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)

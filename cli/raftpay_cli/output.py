@@ -1,9 +1,10 @@
 """Prints the output of commands: data goes to stdout (as tables or one JSON document), progress to stderr.
 
-Colours appear only on a terminal, and not if NO_COLOR is set (rich handles both). Without a terminal a table is as wide
-as necessary, so that `grep` sees whole lines. Text from users (references, ids) is printed literally: markup and emoji
-codes are not interpreted, and it cannot control the terminal. A command that has changed something calls
-`CliSettings.mark_done` before it prints. Only command modules import this module, because rich is slow to load.
+- Colours appear only on a terminal, and not if NO_COLOR is set.
+- Without a terminal, tables do not wrap, so that `grep` sees whole lines.
+- Text from users, such as ids, is printed literally. Markup is not interpreted, and control characters are escaped.
+- A command that has changed something must call `CliSettings.mark_done` before it prints.
+- Only command modules import this module, because the library rich is slow to load.
 """
 
 import io
@@ -25,7 +26,7 @@ from raftpay.times import utc_text
 from raftpay_cli.streams import printable
 
 WIDTH_WITHOUT_TERMINAL: Final = 500
-# The minimum width of a column that may wrap.
+# A table column that is allowed to wrap is never made narrower than this many characters.
 FOLDED_WIDTH_MIN: Final = 8
 # The colour in which a table shows each status word.
 STYLES: Final = {
@@ -48,8 +49,8 @@ STYLES: Final = {
 
 
 _NUMBER: Final = re.compile(r"[-+]?[0-9][0-9.,]*")
-# Matches the characters of a JSON document that may need escaping: all but printable ASCII and line breaks. They can
-# only occur inside strings, where line breaks are already escaped.
+# Matches the characters that may need escaping in a JSON document: all but printable ASCII and newlines. Newlines are
+# exempt because those inside strings are already escaped, and the rest are indentation.
 _NOT_IN_JSON: Final = re.compile(r"[^\n -~]")
 
 
@@ -61,7 +62,6 @@ class SafeTable(Table):
 
     def width_min(self) -> int:
         """Return the smallest table width at which no number is truncated or wrapped."""
-        # The gap between two columns takes space too.
         return sum(_width_min(column) + self.padding[1] + 1 for column in self.columns)
 
 
@@ -106,8 +106,7 @@ def is_confirmed(question: str) -> bool:
 
 
 def emit(value: Any, *, is_json: bool, table: Callable[[], Iterable[Table | Text | str]]) -> None:
-    """Print a result on stdout: `value` as a JSON document if `is_json`, and otherwise the parts that `table()`
-    returns."""
+    """Print a command's result on stdout: `value` as JSON if `is_json`, or else each item that `table()` returns."""
     if is_json:
         sys.stdout.write(json_text(value, indent=2) + "\n")
         return
@@ -155,8 +154,8 @@ def emit_csv(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
 def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), title: str | None = None) -> SafeTable:
     """Return an empty table in the style that all commands use.
 
-    The columns in `right` hold numbers and are right-aligned. Neither they nor the columns in `whole` ever wrap. On a
-    narrow terminal the remaining columns wrap, and nothing is left out.
+    `right` names the numeric columns, which are right-aligned and never wrap. `whole` names further columns that never
+    wrap. On a narrow terminal the other columns wrap, and no text is cut off.
     """
     made = SafeTable(
         box=box.SIMPLE_HEAD,

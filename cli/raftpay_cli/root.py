@@ -1,8 +1,9 @@
 """The entry point of the command line: the root group, lazy loading of commands, and the only error handler.
 
-Every deliberate error of raftpay ends here as one message on stderr and a documented exit code, so a traceback on the
-terminal is a bug. To add a command, define it with `cls=CliCommand` or `cls=CliGroup` in the package of its section,
-and add its help line to `SECTIONS`. If its module has another name than the command, also add it to `_MODULES`.
+Every RaftpayError is turned into one message on stderr and a documented exit code, so a traceback means a bug.
+
+To add a command, define it with `cls=CliCommand` or `cls=CliGroup` in the package for its section of `raftpay --help`.
+Add its help line to `SECTIONS`. If its module is not named after the command, also add it to `_MODULES`.
 """
 
 import errno
@@ -80,7 +81,7 @@ SECTIONS: Final = {
     },
 }
 COMMANDS: Final = {name: line for section in SECTIONS.values() for name, line in section.items()}
-# A command is defined in the package of its section, and in a module of its own name unless it is listed here.
+# Maps a command to its module, if the two names differ. The package is the command's section in SECTIONS.
 _MODULES: Final = {
     "holds": "transfer_lists",
     "unit": "ledger_settings",
@@ -115,7 +116,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         elif has_failed:
             print_error(f"{done.what} Only a later step failed", label="Done:")
         return done.code
-    # A broken pipe only means that the reader has seen enough, as in `raftpay history … | head`.
+    # A broken pipe is not an error: the reader has just stopped early, as in `raftpay history … | head`.
     if problem is None or problem.errno == errno.EPIPE:
         return code
     print_error(f"the output could not be written: {error_text(problem)}")
@@ -165,8 +166,8 @@ def main() -> NoReturn:
     try:
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
     except OSError:
-        # There is no terminal that could hang up, so a SIGHUP can only come from a hook that renews certificates or
-        # rotates logs.
+        # The process has no terminal, so a SIGHUP is not a hangup. It comes from a script that renews certificates or
+        # rotates logs, and must not kill the command.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     code = run()
     # Ignore Ctrl-C from here on, so that it cannot change the exit code.

@@ -1,6 +1,6 @@
-"""Holds the values of the global options, and works out from them which cluster a command talks to.
+"""Stores the values of the global options, and works out from them which cluster a command talks to.
 
-To keep startup fast, neither the configuration reader nor the client is imported before a command needs it.
+To keep startup fast, the configuration reader and the client are imported only when a command needs them.
 """
 
 import os
@@ -31,32 +31,31 @@ def _path_of_environment(name: str) -> Path | None:
 class CliSettings:
     """The global options of one command line, and a record of what the command has changed."""
 
-    # The cluster.toml given by option or environment variable, if any.
+    # The path of the cluster file, from --config or RAFTPAY_CONFIG, or None.
     config: Path | None = field(default_factory=lambda: _path_of_environment("RAFTPAY_CONFIG"))
     # The addresses given with --address, which take precedence over those in a cluster.toml.
     given_addresses: tuple[str, ...] = ()
-    # The certificate given by option or environment variable, which takes precedence over the cluster.toml's.
+    # The path from --certificate or RAFTPAY_CERTIFICATE, or None. It overrides the certificate in the cluster file.
     given_certificate: Path | None = field(default_factory=lambda: _path_of_environment("RAFTPAY_CERTIFICATE"))
     # How long one request to the cluster may take.
     deadline_s: float = DEADLINE_DEFAULT_S
     is_json: bool = False
-    # Whether a single node answers from its own copy of the ledger, however stale that is.
+    # True with --local: reads are answered by one node from its own copy of the ledger, which can be stale.
     is_local: bool = False
     # What the command has changed so far. `mark_done` sets it.
     done: Done | None = None
 
     def mark_done(self, what: str, code: ExitCode = ExitCode.OK) -> ExitCode:
-        """Record that the command has made a change. Call this before printing anything. Returns `code`.
+        """Record that the command has changed something, and return `code`. Call this before printing anything.
 
-        From then on the command exits with `code`, even if its output cannot be written, it is interrupted, or a later
-        step fails. In those cases `what` is printed on stderr. An exit code that looks like a failure would make a
-        script repeat the change.
+        From then on the command exits with `code`, even if printing fails, the user interrupts, or a later step fails.
+        In those cases `what` is printed on stderr. Exiting with a failure code would make a script repeat the change.
         """
         self.done = Done(what, code)
         return code
 
     def config_path(self) -> Path:
-        """Return the path of the cluster.toml: the given one, or else a default that exists. Raises ConfigError."""
+        """Return the cluster file's path: the given one, or the first default that exists. Raises ConfigError."""
         if self.config is not None:
             return self.config
         candidates = [Path(CONFIG_NAME), Path(DATA_DEFAULT, CONFIG_NAME)]
@@ -85,7 +84,7 @@ class CliSettings:
         return load(self.config_path())
 
     def cluster_id(self) -> str | None:
-        """Return the id of the cluster that the nodes must belong to, or None if the user gave only addresses."""
+        """Return the cluster id that the nodes are expected to report, or None if --address was given."""
         return None if self.given_addresses else self.cluster().cluster_id
 
     def certificate(self) -> Path | None:
@@ -118,8 +117,7 @@ class CliSettings:
         )
 
     def named_addresses(self) -> dict[str, str]:
-        """Return the configured client addresses by node name. Addresses from --address use the address as
-        their name."""
+        """Return the nodes' client addresses by node name. With --address, each address serves as its own name."""
         if self.given_addresses:
             return {_checked_address(address): address for address in self.given_addresses}
         return {node.name: node.client for node in self.cluster().nodes.values()}

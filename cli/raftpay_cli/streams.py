@@ -36,19 +36,19 @@ class _Stream(io.FileIO):
 
     def write(self, data: "ReadableBuffer", /) -> int:
         size = len(memoryview(data).cast("B"))
-        # After an error on stdout, drop all further output, so that what was written is a prefix of the whole. stderr
-        # is a log, and resumes as soon as there is room.
+        # After one failed write, stdout drops all further output, so that the output has no hole in the middle. stderr
+        # keeps trying, because a log is useful even with a hole.
         if self.problem is not None and self.fileno() == _STDOUT:
             return size
         try:
-            # A write returns None if another process has made the terminal or pipe non-blocking, and it is full.
+            # None means that the pipe or terminal is full and was set to non-blocking, so wait until it has room.
             while (written := super().write(data)) is None:
                 select.select([], [self], [])
         except OSError as error:
             self.problem = error
             return size
         except KeyboardInterrupt:
-            # Record the interrupt as an error, so that the final flush does not block again on a paused terminal.
+            # Ctrl-C ended a blocked write. Mark the stream as failed, or the flush at exit would block again.
             self.problem = InterruptedError(errno.EINTR, "interrupted")
             raise
         return written
@@ -56,8 +56,8 @@ class _Stream(io.FileIO):
 
 def secure() -> None:
     """Replace sys.stdout and sys.stderr by streams that never raise. Call this at startup, before opening any file."""
-    # Fill closed standard descriptors, or the next socket or journal would reuse the number and receive our output.
-    # /dev/null is opened read-only, so that writes to it still fail.
+    # If descriptor 0, 1 or 2 is closed, open /dev/null in its place. Otherwise the next socket or file would get that
+    # number, and our output with it. /dev/null is opened read-only, so that lost output is still noticed.
     while (number := os.open(os.devnull, os.O_RDONLY)) <= _STDERR:
         os.set_inheritable(number, True)
     os.close(number)
@@ -94,17 +94,20 @@ def sync_stdout() -> None:
 
 
 def end_last_line(start: bytes) -> None:
-    """Repair a partial last line if stdout is a file: remove the line if it begins with `start`, or else end it."""
+    """If stdout is a file that ends in an incomplete line, repair it before appending.
+
+    A line that begins with `start` is our own cut-off output, and is removed. Any other line gets a newline.
+    """
     if _stdout_file() is None or not os.fstat(_STDOUT).st_size:
         return
-    # Reopen the file, because the shell has opened it only for writing. If it cannot be read, leave it unchanged.
+    # Open the file again to read it, because stdout is write-only. If that fails, leave the file unchanged.
     with (
         suppress(OSError),
         open(f"/dev/fd/{_STDOUT}", "rb") as file,
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text,
     ):
         whole = text.rfind(b"\n") + 1
-        # Ignore trailing zero bytes, which a power failure can leave at the end of a file.
+        # Zero bytes are stripped before comparing, because a power failure can leave them at the end of a file.
         if not start.startswith(text[whole : whole + len(start)].rstrip(b"\0")):
             sys.stdout.write("\n")
         elif whole < len(text):
@@ -118,10 +121,7 @@ def error_text(problem: OSError) -> str:
 
 
 def printable(text: str, *, kept: str = "") -> str:
-    r"""User text made safe to print: characters that would control the terminal or hide are escaped, as in \x1b.
-
-    kept: characters to leave as they are, such as "\n".
-    """
+    """Return the text with terminal control characters and invisible characters escaped, except those in `kept`."""
     if text.isprintable():
         return text
     return "".join(

@@ -19,7 +19,7 @@ _TO_HELP: Final = "The last day, inclusive; or an instant, exclusive. Written li
 
 
 def period_options(function: Callable[..., int]) -> Callable[..., int]:
-    """Add the options --from, --to and --zone to a command. `parse_period` parses the first two."""
+    """Add the options --from, --to and --zone to a command, which receives them as `begin`, `end` and `zone`."""
     function = zone_option(function)
     function = click.option("--to", "end", metavar="DATE", help=_TO_HELP)(function)
     return click.option("--from", "begin", metavar="DATE", help=_FROM_HELP)(function)
@@ -32,8 +32,7 @@ def zone_option(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | None]:
-    """Apply --zone to dates and times that name no zone. For the ledger's zone, this asks the cluster for its
-    offset."""
+    """With `--zone ledger`, fetch the ledger's UTC offset, and append it to each of `texts` that names no zone."""
     if zone == "utc" or not any(texts):
         return list(texts)
     with open_client(settings, follows_switch=True) as client:
@@ -42,7 +41,10 @@ def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | 
 
 
 def printed_notice(lock: PeriodLock, finality: Finality) -> str:
-    """Return the notice on whether a report is final, or "" if the ledger has no closed period and no day offset."""
+    """Return the sentence on whether a report's figures can still change.
+
+    Return "" for a ledger that does not use accounting periods: none is closed, and its days end at midnight UTC.
+    """
     return finality.notice if lock.closed_through or lock.offset_minutes else ""
 
 
@@ -54,9 +56,9 @@ def by_option(function: Callable[..., int]) -> Callable[..., int]:
 
 @contextmanager
 def as_usage_errors(**arguments: str) -> Iterator[None]:
-    """Turn a Rejected error about a field into click.BadParameter.
+    """Turn a Rejected error about an invalid field into click.BadParameter, which blames the option of that name.
 
-    The error names the option --FIELD, unless `arguments` maps the field to the name of a positional argument.
+    If a field comes from a positional argument instead, pass its display name, as in `as_usage_errors(day="DAY")`.
     """
     try:
         yield
@@ -71,8 +73,7 @@ def parse_time_ns(text: str) -> int:
 
 
 def parse_period(begin: str | None, end: str | None) -> Period:
-    """Parse the period from `begin` to just before `end`. A date as `end` includes that whole day. Raises
-    BadParameter."""
+    """Parse --from and --to. An `end` with a time of day is exclusive, and a date is inclusive. Raises BadParameter."""
     with as_usage_errors():
         found = Period.between(begin, end)
     if found.last < max(found.first, 1):

@@ -220,7 +220,7 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
 
 
 def _table(records: list[AccountRecord]) -> Table:
-    # More columns would not fit into an 80-column terminal. `account show` and the JSON output have the other fields.
+    # The table shows only these amounts, so that it fits 80 columns. `account show` and --json have the rest.
     numbers = ["balance", "pending in", "pending out", "overdraft"]
     shown = table("account", "currency", "status", *numbers, right=numbers, whole=["currency", "status"])
     for record in records:

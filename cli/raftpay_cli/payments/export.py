@@ -64,12 +64,12 @@ def export(
 ) -> int:
     """Write the committed history as Parquet tables, partitioned by day, for Spark, Trino or DuckDB.
 
-    Reads a node's files, whether or not it runs, or a backup. Each run adds what is new. It is safe to interrupt, and
-    to run twice at once. The tables are transfers, accounts, transactions and account_changes; they are not encrypted.
-    See docs/develop/sql.md#export-to-parquet.
+    Reads a backup, or the files of a running or stopped node. Each run adds only the new rows. It is safe to interrupt,
+    and to run twice at once. The tables are transfers, accounts, transactions and account_changes; they are not
+    encrypted. See docs/develop/sql.md#export-to-parquet.
 
-    Exits with 1 if the target has another ledger, or rows that a restore has lost; with 8 if recent transfers may be
-    missing, as on a standby or a closed cluster.
+    Exits with 1 if the target folder contains another ledger's export, or rows that a restore has since lost. Exits
+    with 8 if recent transfers may be missing, as on a standby or a closed cluster.
 
     \b
     raftpay export --to history
@@ -103,7 +103,7 @@ def export(
     if done.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
     if until is not None and is_short:
-        # If a leader has confirmed that the history ends here, nothing is missing: the ledger was merely idle.
+        # The history ends before --until. If a leader confirmed that end, nothing is missing, so do not warn.
         (notes if is_current else warnings).append(
             f"The history here ends at {format_time(done.until_ns)}, before --until."
         )
@@ -122,7 +122,7 @@ def export(
 def _backup(
     settings: CliSettings, url: str, identity: Path | None, founding: str | None
 ) -> AbstractContextManager[ExportSource]:
-    """Open a backup as the source of the export. A cluster file is needed only if it holds several clusters."""
+    """Open the backup at `url` for export. If several clusters back up there, --config or --founding must pick one."""
     backups, bootstrap_id = open_backups(url, identity), None if founding is None else parse_bootstrap_id(founding)
     histories = backups.histories(is_whole=False)
     ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})

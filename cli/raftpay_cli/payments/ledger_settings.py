@@ -36,12 +36,12 @@ def unit() -> None:
 @click.option("--in-use", is_flag=True, help="Record them although CODE already has accounts.")
 @pass_settings
 def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> int:
-    """Record that CODE has DECIMALS decimals. They can never be changed.
+    """Record that the unit CODE has DECIMALS decimal places. This can never be changed.
 
     \b
     raftpay unit set USDC 6
 
-    From then on commands and files read and show its amounts with these decimals, also those of closed periods. Needs
+    From then on commands and files read and show the unit's amounts with these decimals, even in closed periods. Needs
     the role controller.
     """
     setting_of(code, decimals)
@@ -99,8 +99,8 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
     \b
     raftpay period close 2026-01-31 --confirm 2026-01-31
 
-    From then on the ledger refuses transfers with such a value date, and imports of such days. Needs the role
-    controller.
+    From then on the ledger refuses transfers whose value date is a closed day, and imports of history for closed days.
+    Needs the role controller.
     """
     with as_usage_errors(day="DAY"):
         through, again = day_of(day, "day"), None if confirm is None else day_of(confirm, "confirm")
@@ -129,9 +129,9 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
 def set_offset(settings: CliSettings, offset: str) -> int:
     """Make the ledger's days end at midnight in a fixed OFFSET from UTC, such as +01:00.
 
-    The offset decides the value date of all transfers that have no explicit one, including past transfers. Explicit
-    value dates stay, so a past refund may then count a day before its payment. Once a period is closed, the offset
-    cannot change. Needs the role controller.
+    The offset decides the value date of every transfer that has no explicit one, including past transfers. Explicit
+    value dates do not change, so a past refund can end up dated one day before its payment. Once a period is closed,
+    the offset cannot change. Needs the role controller.
     """
     if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None or offset[1:] > "14:00":
         raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")

@@ -1,6 +1,6 @@
-"""The options that the payment commands share (--metadata, --id, --value-date, --forced), and safe use of --id.
+"""The options that the payment commands share (--metadata, --id, --value-date, --forced), and their retry advice.
 
-Whatever goes wrong while a payment is sent, the user must learn its id and how to retry without paying twice.
+Whatever goes wrong while a payment is sent, the user must learn the payment's id and how to retry without paying twice.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ def format_metadata(metadata: Mapping[str, str]) -> str:
 
 
 def label_rows(record: AccountRecord | TransferRecord) -> Iterator[tuple[str, str]]:
-    """Yield the name and the text of the record's code, reference and metadata, leaving out those that are empty."""
+    """Yield a (label, text) table row for each of the record's code, reference and metadata that is not empty."""
     labels = {"code": record.code, "reference": record.reference, "metadata": format_metadata(record.metadata)}
     yield from ((name, str(value)) for name, value in labels.items() if value)
 
@@ -86,7 +86,10 @@ forced_option = click.option("--forced", is_flag=True, help="No limit or freeze 
 
 @contextlib.contextmanager
 def guard_given_id(given_id: str | None) -> Iterator[None]:
-    """Turn failures in the block into OutcomeUnknown if the user gave an id, since an earlier run may have paid it."""
+    """Wrap the lookups that precede a payment. If one fails and the user gave --id, raise OutcomeUnknown.
+
+    This run has sent nothing, but an earlier run with the same id may have made the payment.
+    """
     try:
         yield
     except (NotCommitted, Rejected) as error:
@@ -119,7 +122,7 @@ def guard_submission(settings: CliSettings, noun: str, event_id: str, *, is_give
 
 
 def _announce(noun: str, event_id: str) -> None:
-    """Print a generated id before the payment is sent, so that the user can find its outcome even if we crash."""
+    """Print a generated id before the payment is sent, so that the user can retry with it even after a crash."""
     say(f"Sending it with --id {event_id}")
     if (problem := write_error_of(sys.stderr)) is not None:
         raise ConfigError(
@@ -129,6 +132,6 @@ def _announce(noun: str, event_id: str) -> None:
 
 
 def _retry_advice(event_id: str) -> str:
-    # Advise a retry, not `transfer show`: a transfer that is not found can still arrive, and a user who then pays again
-    # under a new id pays twice.
+    # Do not advise looking the transfer up. A transfer that is not found can still arrive, so a user who then paid
+    # again under a new id would pay twice.
     return f"Run the same command again with --id {event_id}: it takes effect once, and you are told the outcome"

@@ -139,10 +139,10 @@ def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
       debit_account, credit_account, amount (like 12.34), currency
       optional: id, code, reference, pending, timeout_s, metadata.KEY
 
-    The same file never pays twice, on whatever machine. If a file has changed, or shares payments with others of the
-    last 6 days, nothing is sent, and you are told what to decide. Lines with new ids are new payments.
+    The same file is never paid twice, even from another machine. If a known file has changed, or shares payments with
+    files paid in the last 6 days, nothing is sent, and you are told your options. Lines with new ids are new payments.
 
-    To follow a switch to a standby, give --address for the nodes of both clusters.
+    To continue even if a standby cluster takes over, give --address for the nodes of both clusters.
     """
     return _process_file(settings, _options(settings, file, Noun.PAYMENTS, given), given)
 
@@ -246,7 +246,7 @@ def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, A
 
 
 def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOptions:
-    """Add the cluster's currencies and clock to the options if it answers, so --check parses like a real run."""
+    """Add the cluster's currencies and time to the options, if it answers. --check then parses as a real run would."""
     found = None
     with suppress(ConfigError):
         reach = replace(options, addresses=[*settings.named_addresses().values()], certificate=settings.certificate())

@@ -24,7 +24,7 @@ LINE_EVERY_S: Final = 5.0
 
 @contextlib.contextmanager
 def progress(name: str) -> Iterator["ProgressDisplay"]:
-    """Show the progress of one file while the block runs."""
+    """Show a progress bar for the file `name` while the block runs, or plain lines if there is no terminal."""
     if not sys.stderr.isatty():
         yield ProgressDisplay(name, None)
         return
@@ -41,7 +41,7 @@ def progress(name: str) -> Iterator["ProgressDisplay"]:
 
 
 class ProgressDisplay:
-    """Displays the progress and notices of a payment run, in a progress bar or, without one, as lines on stderr."""
+    """Shows the progress and notices of `raftpay pay` on stderr: in `bar`, or as plain lines if `bar` is None."""
 
     def __init__(self, name: str, bar: Progress | None) -> None:
         self._name, self._bar = name, bar
@@ -169,7 +169,7 @@ def _since(summary: Summary) -> str:
 
 
 def _repeat_advice(summary: Summary) -> str:
-    """Return advice for a user who really meant to pay the same file again. It must be safe to follow on its own."""
+    """Tell the user how to pay identical lines again on purpose. The text also says when that is appropriate."""
     how = "give them new ids" if summary.has_ids else "--run NAME pays all of them, under a name that says which"
     if summary.is_message:
         how = "send them with a new MsgId and new ids"
@@ -199,7 +199,7 @@ def _format_notes(summary: Summary) -> Iterator[str]:
 
 
 def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
-    """Return the fields of a parsed line as text, under the documented column names."""
+    """Return the parsed transfer or account as table cells, keyed by the column names of the input file."""
 
     def amount(minor: int | None) -> str:
         return (
@@ -211,7 +211,7 @@ def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
         own = {"id": event.id, "overdraft_limit": amount(limit)}
     else:
         own = {
-            # Show no id if `pay` will generate it, because generated ids are not known before the run.
+            # An id that starts with ":" is a placeholder for one that `pay` will generate, so hide it.
             "id": "" if event.id.startswith(":") else event.id,
             "debit_account": event.debit_account,
             "credit_account": event.credit_account,

@@ -1,6 +1,6 @@
 """The reporting commands: `raftpay balances` sums accounts by prefix, and `raftpay statement` prints a statement.
 
-A statement is printed page by page while it is read, so that no table has to be measured or kept in memory.
+A statement is printed page by page as it arrives from the cluster, so a long one needs little memory.
 """
 
 import io
@@ -41,7 +41,7 @@ from raftpay_cli.times import (
     zone_option,
 )
 
-# The most groups that the text table shows. rich measures a whole table before printing it, which is slow.
+# The text table of `balances` shows at most this many rows, because the library rich is slow to lay out large tables.
 _TABLE_GROUPS_MAX = 1000
 
 
@@ -103,7 +103,7 @@ def balances(
 
 
 def _is_register(line: GroupTotals) -> bool:
-    """Return whether a group consists only of the empty internal accounts in which `raftpay pay` records its files."""
+    """Return whether this row sums only the empty accounts in which `raftpay pay` records the files it has paid."""
     own = sum(name.startswith(line.group) for name in (FILES_ACCOUNT, RUNS_ACCOUNT))
     sums = line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted
     return line.currency == NO_CURRENCY and line.accounts == own and not any(sums)
@@ -149,13 +149,13 @@ def statement(
 ) -> int:
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
 
-    --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
-    what was in the ledger when the command started. Pending transfers are not listed until they are posted (see
-    history). With --by value a back-dated transfer is in the period of its value date. Only such a statement is
-    final once its period is closed.
+    --from 2026-01-01 --to 2026-01-31 covers all of January. By default the statement runs from the opening of the
+    account to the start of this command. Pending transfers are not listed until they are posted (see `raftpay
+    history`). With --by value, a back-dated transfer counts in the period of its value date. A statement is final only
+    if it is by value date and its period is closed.
 
-    It is printed while it is read. If the lines do not add up to the closing balance, it is printed all the same, and
-    the exit code is 1. After any other failure the printed statement is incomplete.
+    The statement is printed while it is read. If its lines do not add up to the closing balance, it is still printed,
+    and the exit code is 1. After any other failure the printed statement is incomplete.
     """
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {form} cannot be combined")
@@ -171,7 +171,7 @@ def statement(
         elif form == "camt.053":
             time_range = replace(time_range, offset_minutes=lock.offset_minutes)
         if form == "camt.053":
-            # Read the clock before the balances, so that the statement never claims to cover a later time than it does.
+            # Read the statement's timestamp before its balances, so that they include everything up to that time.
             now_ns = client.clock().time
         found, finality = Statement(client, account, time_range), statement_finality(lock, time_range)
         if settings.is_json:
@@ -311,7 +311,7 @@ def _words(transfer_id: str, counterparty: str, kind: str, code: str, reference:
 
 
 def _reserved(found: Statement, currency: str) -> str:
-    """Return a sentence about the amounts on hold at the end of the statement, which its balances do not include."""
+    """Return a sentence on the amounts that are reserved by holds at the statement's end, or "" if there are none."""
     closing = found.closing
     if not closing.debits_pending and not closing.credits_pending:
         return ""

@@ -21,8 +21,8 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, emit_csv, format_option, format_time, json_text, say, table
 from raftpay_cli.settings import CliSettings
 
-# The most rows that a text table may have. Laying one out costs 20 KB and some milliseconds per row, and the command
-# runs on a node's machine.
+# A text table is limited to this many rows. Each row takes 20 KB and some milliseconds to lay out, and this command
+# shares its machine with a node.
 _TABLE_ROWS_MAX: Final = 1_000
 
 
@@ -54,7 +54,7 @@ def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, 
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.
-    WHERE NOT is_internal leaves out raftpay's own rows, such as the register of `raftpay pay`.
+    WHERE NOT is_internal leaves out raftpay's own rows, such as those in which `raftpay pay` records its files.
 
     Times are UTC unless you give a zone: time >= '2026-01-31T09:00+01:00', time > now() - INTERVAL 1 HOUR.
 
@@ -137,7 +137,10 @@ def _coverage(data: Path, history: KnownHistory) -> str:
 
 
 def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:
-    """Return a warning if the result may be incomplete, or else "". A user who misses a payment might pay it again."""
+    """Return a warning if the node's files may differ from the committed history, or "" if they are up to date.
+
+    The warning matters because a user who does not find a payment might pay it again.
+    """
     if leader is None:
         return "No leader was asked: the last transfers may not be committed, and later ones may be missing."
     if why := staleness_warning(leader):
@@ -147,8 +150,9 @@ def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:
             f"The log here ends at entry {history.last_index:,}, the cluster's at {leader.commit_index:,}: "
             "recent transfers are missing."
         )
-    # If this node's last entry has the leader's term, the two logs agree up to it (Raft paper, 5.3). An up-to-date log
-    # must end in that term, because a serving leader has committed an entry of its own term.
+    # The log is long enough, but its last entries could be from a deposed leader. They match the current leader's if
+    # the last one has that leader's term (Raft paper, 5.3). An up-to-date log always ends in that term, because a
+    # leader commits an entry of its own term before it serves.
     if history.last_term != leader.term:
         return (
             "The last entries of the log here are not the leader's: recent transfers are missing, or were never made."

@@ -61,8 +61,8 @@ def tail(
 ) -> int:
     """Print the ledger's events in order, one a line, and wait for more.
 
-    It continues over failovers and outages, and says on stderr where it stopped. With --json each line is a JSON
-    document, with the event's cursor and the balances after it.
+    The command keeps running through failovers and outages. Without --cursor-file, it prints on stderr how to resume
+    when it ends. With --json each line is a JSON document, with the event's cursor and the balances after the event.
 
     \b
     raftpay tail
@@ -116,9 +116,9 @@ def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: f
 
 
 def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
-    """Return the restores with data loss that lie between the cursor and this page.
+    """Return the restores that lost data between the time of `cursor` and the time of this page.
 
-    They are reported even if the cursor itself survived, because lines beyond it may already have been printed.
+    A loss counts even if `cursor` is older than the lost events, because an earlier run may have printed some of them.
     """
     numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
     first, last = numbers.get(lineage_of(cursor), 0), numbers.get(lineage_of(page.cursor), 0)
@@ -127,7 +127,7 @@ def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
 
 def _rewound(loss: Loss, *, is_json: bool) -> str:
     if is_json:
-        # Give the event the same cursor as the relay does: the rewind position, in the lineage after the restore.
+        # As in `raftpay relay`, the cursor is that of the last surviving event, with the new prefix after the restore.
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
         event = Change(loss.sequence, cursor, _REWOUND, loss.time)
         return json_text(_change_json(event) | {"rewind_to": loss.rewind_to})

@@ -91,7 +91,8 @@ def create(
             names = [*{name: None for name, *_ in (*legs, *lows, *highs)}]
             found = dict(zip(names, client.lookup_accounts(names), strict=True))
             for one in filter(None, found.values()):
-                decimals(one.currency)  # This call may query the cluster, so make it inside the guard.
+                # Fetch and cache the decimals now, so that guard_given_id handles a failure to reach the cluster.
+                decimals(one.currency)
 
         def read(account_id: str, text: str) -> int:
             if (account := found[account_id]) is None:
@@ -121,7 +122,7 @@ def create(
 @metadata_option()
 @pass_settings
 def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadata: dict[str, str]) -> int:
-    """Undo the transaction TARGET with a new one: send back what it posted, and void its holds."""
+    """Undo the transaction TARGET with a new transaction: send back what TARGET posted, and void its holds."""
     event = Transaction(given_id or new_id(), metadata=metadata or None, reverses=target_id)
     with open_client(settings, follows_switch=True) as client:
         return _send(settings, client, event, is_given=given_id is not None)
@@ -135,7 +136,7 @@ def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadat
 @value_date_option
 @pass_settings
 def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
-    """Capture the open holds of the transaction TARGET with a new one, all or none."""
+    """Capture all open holds of the transaction TARGET, or none, by making a new transaction."""
     with open_client(settings, follows_switch=True) as client:
         return _send(
             settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
@@ -148,7 +149,7 @@ def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
 @metadata_option()
 @pass_settings
 def void(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
-    """Release the open holds of the transaction TARGET with a new one. What was paid or captured stays."""
+    """Release the open holds of the transaction TARGET by making a new transaction. What was paid or captured stays."""
     with open_client(settings, follows_switch=True) as client:
         return _send(
             settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
@@ -209,9 +210,9 @@ def show_transaction(settings: CliSettings, transaction_id: str) -> int:
 def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty: bool) -> int:
     """Make the transactions in FILE, in order. Safe to run again: each id takes effect once.
 
-    A line is a JSON object with one key: transaction, transfer or account. Its fields are those of the Python client,
-    with flags by name and with _minor after the names of amounts. Nothing is sent unless every line can be read.
-    An import of history stops at its first refused line.
+    Each line is a JSON object with one key: transaction, transfer or account. The fields are those of the Python
+    client, but flags are given by name, and the names of amounts end in _minor. Nothing is sent unless every line is
+    valid JSON of this form. A file that imports past transfers stops at its first refused line.
 
     \b
     {"transaction":{"id":"capture-16","posts":"order-16","value_date":"2026-01-31"}}
@@ -253,7 +254,7 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
         try:
             if text.strip():
                 event = event_in(text)
-                # Refuse duplicate ids: the ledger would answer `exists` for the second line, which would look paid.
+                # Refuse a repeated id here. The ledger would answer `exists`, as if the second line had been paid.
                 if events.setdefault((isinstance(event, Account), event.id), event) is not event:
                     raise ConfigError(f"an earlier line has the id {event.id!r} too")
         except ConfigError as error:
@@ -282,7 +283,7 @@ def _outcome_json(transaction_id: str, outcome: TransactionOutcome) -> dict[str,
 
 
 def _created_parts(client: Client, transaction_id: str, outcome: TransactionOutcome) -> Iterator[Table | str]:
-    """Yield the output for a created transaction. If looking it up fails, still report that it was made."""
+    """Yield the output for a transaction that was just made. A failed lookup of its details is only a warning."""
     yield f"{outcome.result.wire_name}  {transaction_id}"
     try:
         record = client.lookup_transactions([transaction_id])[0]

@@ -63,7 +63,7 @@ def transfer() -> None:
     raftpay transfer alice bank --take-rest      her balance, without her overdraft
     raftpay transfer show ID                     with --story, from its hold to its refunds
 
-    `raftpay transfer create --help` lists all options. An account called create or show needs that long form.
+    `raftpay transfer create --help` lists all options. Use that long form if DEBIT is named create or show.
     """
 
 
@@ -141,8 +141,9 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
     with open_client(settings, follows_switch=True) as client:
         with guard_given_id(given_id):
             unit = _unit(client, args, target)
-            decimals(unit)  # This call may query the cluster, so make it inside the guard.
-            # Look up the hold, because a token that is limited to some accounts must name the debited account.
+            # Fetch and cache the decimals now, so that guard_given_id handles a failure to reach the cluster.
+            decimals(unit)
+            # To post or void a hold, fetch its debit account. A token that is limited to some accounts must name it.
             is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
             hold = client.lookup_transfers([target])[0] if is_of_hold else None
         if args.amount is not None and not unit:
@@ -161,7 +162,7 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
 def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
     """Show the transfer ID as it is in the ledger, or why it was declined.
 
-    A transfer that is not found may still arrive. To settle it, repeat the transfer with the same --id.
+    A transfer that is not found may still arrive. To get a definite outcome, repeat the transfer with the same --id.
     """
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_transfers([transfer_id])[0]
@@ -182,7 +183,7 @@ def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
 
 def _explain_absence(client: Client, transfer_id: str) -> str:
     """Explain why a transfer is not in the ledger: it was declined, or it may still arrive."""
-    # Nodes of an older release reject this lookup, and then the reason stays unknown.
+    # Nodes of an older release cannot look up refusals. In that case, fall through to the general answer.
     with contextlib.suppress(Rejected):
         if number := client.lookup_refusals([transfer_id])[0]:
             result = CreateTransferResult(number)
@@ -248,7 +249,10 @@ def _parse_words(words: Sequence[str], currency: str, *, has_target: bool, is_vo
 
 
 def _unit(client: Client, args: _TransferArgs, target: str) -> str:
-    """Return the currency in which to parse the amount. Raises AmountError for a mistyped one, such as ERU for EUR."""
+    """Return the currency in which to parse the amount.
+
+    Raises AmountError if the user typed an unknown code that is not the accounts' currency, such as ERU for EUR.
+    """
     if not args.currency or args.currency not in money.EXPONENTS:
         found = _currency_of(client, args, target)
         if args.currency and found and args.currency != found:
@@ -258,16 +262,16 @@ def _unit(client: Client, args: _TransferArgs, target: str) -> str:
 
 
 def _currency_of(client: Client, args: _TransferArgs, target: str) -> str:
-    """Look up the currency of the target transfer, or else of the accounts.
+    """Look up the currency of the transfer `target`, or, if `target` is "", of the accounts.
 
-    Return "" if no amount is given, or if the target or the accounts do not exist.
+    Return "" if no amount is given, or if the transfer or the accounts do not exist.
     """
     if args.amount is None:
         return ""
     if target:
         record = client.lookup_transfers([target])[0]
         return "" if record is None else record.currency
-    # Look up the accounts one at a time, because a limited token may not be allowed to read the credited account.
+    # Read the credit account only if the debit account is missing. The user's token might lack the right to read it.
     accounts = (client.lookup_accounts([name])[0] for name in (args.debit_account, args.credit_account))
     return next((account.currency for account in accounts if account is not None), "")
 
@@ -280,7 +284,7 @@ def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
 def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool) -> int:
     """Send the transfer, print its outcome and return the exit code. `is_given` says whether the user chose the id."""
     with guard_submission(settings, "transfer", event.id, is_given=is_given):
-        # An id that the user chose may have been sent by an earlier run, whose request can still take effect.
+        # `sent_before` tells the client that an earlier run may have sent this id, and that it can still take effect.
         outcome = client.create_transfers([event], sent_before=is_given)[0]
         if outcome.is_ok:
             settings.mark_done(f"The transfer {event.id} is in the ledger.")
@@ -299,7 +303,7 @@ def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: b
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
-    """Look up a transfer that was just made. If that fails, return None, because an error would suggest it was not."""
+    """Look up a transfer that was just made. Return None on failure, as an error would suggest it was not paid."""
     try:
         return client.lookup_transfers([transfer_id])[0]
     except ClientError as error:

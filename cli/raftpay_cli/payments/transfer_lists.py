@@ -62,8 +62,8 @@ HISTORY_LIMIT: Final = 50
 _CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
 _MORE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
 
-# One line of an account's history: its balances after a change, and the transfer that caused it. The transfer is None
-# if a hold expired, or, with --local, if the node restarted between two queries and has not caught up yet.
+# One line of an account's history: its balances after a change, and the transfer that caused the change. The transfer
+# is None if the change was a hold's expiry. With --local it can also be None if the node has just restarted and lags.
 HistoryLine = tuple[BalanceRecord, TransferRecord | None]
 
 
@@ -166,7 +166,7 @@ def _cells(account: AccountRecord, line: HistoryLine, *, nothing: str = "") -> l
 
 
 def _history_kind(transfer: TransferRecord) -> str:
-    """Describe the kind of a transfer, so that a hold, which only reserves money, is not mistaken for a payment."""
+    """Return the text for the "kind" column. It marks holds as pending, so that they are not mistaken for payments."""
     if transfer.is_successor:
         return "pending, continued"
     if transfer.flags & TransferFlag.ADJUST:
@@ -221,7 +221,7 @@ def search(
 
 
 def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
-    """Replace each hold in the search results by its current state, because an adjusted hold's row looks voided."""
+    """Replace each hold in the search results by its current state, or an adjusted hold would look voided."""
     holds = filter(None, client.lookup_transfers([*{one.hold_id for one in records if one.pending_status}]))
     whole = {hold.id: hold for hold in holds}
     found = {one.id: one for one in (whole.get(row.hold_id, row) if row.pending_status else row for row in records)}
@@ -229,7 +229,7 @@ def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[Tra
 
 
 def steps_table(records: list[TransferRecord]) -> Table:
-    """Return a table of transfers. Holds among `records` must be in their current state, as a lookup returns them."""
+    """Return a table of transfers. Pass holds in their current state, as `lookup_transfers` returns them."""
     shown = table("time (UTC)", "transfer", "from", "to", "amount", "details", right=["amount"], whole=["time (UTC)"])
     for one in records:
         day = f"value date {one.value_date}" if one.value_date else ""
