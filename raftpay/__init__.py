@@ -2,7 +2,8 @@
 
 This module exports the public API. Each name is imported on first use, so that `import raftpay` stays fast.
 
-The marker PYTEST_DONT_REWRITE stops pytest from warning when a program imports this package before the plugin loads.
+The word PYTEST_DONT_REWRITE in this docstring is for pytest. Without it, pytest warns if this package is imported
+before its pytest plugin is loaded.
 """
 
 from importlib import import_module

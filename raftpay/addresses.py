@@ -8,7 +8,7 @@ _HOST_LENGTH_MAX: Final = 253
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Splits "127.0.0.1:7101" into ("127.0.0.1", 7101), without the brackets of an IPv6 host. Raises ValueError."""
+    """Split "127.0.0.1:7101" into ("127.0.0.1", 7101), and "[::1]:7101" into ("::1", 7101). Raises ValueError."""
     host, colon, port = address.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]

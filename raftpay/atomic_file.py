@@ -1,4 +1,4 @@
-"""Replaces a file atomically. This is for files outside a node's data directory, which raftpay.storage manages."""
+"""Replaces a file atomically. Files inside a node's data directory are written by raftpay.storage instead."""
 
 import os
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 @contextmanager
 def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """Yield a temporary file that replaces `path` if the block succeeds. Concurrent writers are safe.
+    """Yield a temporary file that replaces `path` if the block succeeds. Of concurrent writers, the last one wins.
 
     Raises OSError if the file cannot be written.
     """

@@ -1,7 +1,7 @@
 """Reads and strictly validates the cluster file: one TOML file that is the same on every node.
 
-The type, range and default of every key are defined here and nowhere else. `cluster.example.toml` explains them to
-people, and a test keeps the two in step. This module opens no socket and touches no data directory.
+The type, range and default of every key are defined only here. `cluster.example.toml` documents the keys, and a test
+checks that it agrees with this module. This module opens no socket and touches no data directory.
 """
 
 import dataclasses
@@ -20,12 +20,12 @@ from raftpay.errors import ConfigError
 KIB: Final = 1024
 MIB: Final = 1024 * 1024
 CLUSTER_SIZES: Final = (3, 5)
-# While nodes are being replaced, the file may list from NODES_MIN to NODES_MAX nodes.
+# A cluster normally has 3 or 5 voters. While a node is joining, the file may list any number within these limits.
 NODES_MIN: Final = 3
 NODES_MAX: Final = 7
-# A log entry adds at most this much to a request, for its version, time and array headers (really under 64 bytes).
+# A generous bound on the bytes that a log entry adds to a request: its version, its time and array headers.
 COMMAND_OVERHEAD_BYTES_MAX: Final = 1 * KIB
-# A log entry has this much room for small requests next to the largest one, enough for a few hundred payments.
+# A log entry with a request of the maximum size still has this much room for others, about a few hundred payments.
 SMALL_REQUESTS_BYTES_MAX: Final = 64 * KIB
 
 _NAME: Final = re.compile(r"[a-z0-9-]{1,32}")
@@ -62,14 +62,14 @@ _Section = TypeVar(
 )
 
 
-def _setting(default: float, low: float, high: float) -> Any:  # Any: it stands in for its default's type.
-    """Declare a numeric key with an inclusive range. If the default is an int, the key must be an int too."""
+def _setting(default: float, low: float, high: float) -> Any:  # It returns Any to suit int and float fields.
+    """Declare a dataclass field for a numeric setting from `low` to `high`. An int default allows only integers."""
     return dataclasses.field(default=default, metadata={"low": low, "high": high})
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """One [nodes.NAME] section. Others connect to `peer` and `client` ("host:port"), and `data` is an absolute path."""
+    """One [nodes.NAME] section. Nodes connect to `peer`, and clients to `client`. `data` is an absolute path."""
 
     name: str
     peer: str
@@ -77,20 +77,21 @@ class NodeConfig:
     data: Path
     # True if the node is added to a running cluster, and so takes no part in bootstrapping one.
     joins: bool = False
-    # The node listens on these two addresses if they are set, instead of on `peer` and `client`.
+    # The addresses that the node binds to, if they differ from `peer` and `client`, which others connect to.
     peer_listen: str = ""
     client_listen: str = ""
     # The zone is the node's location, such as a data centre, or "" if that does not matter.
     zone: str = ""
     # The node serves metrics and health checks over HTTP at this address, unless it is "".
     metrics: str = ""
-    # A spare has no vote after a bootstrap or a restore. From then on the log says which nodes are spares.
+    # True if the node starts as a non-voting spare. This applies only when the cluster is bootstrapped or restored.
+    # After that, the Raft log records which nodes are spares.
     spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class TlsConfig:
-    """The [tls] section: the absolute path of the certificates, and the client name that the commands use."""
+    """The [tls] section: the certificates' folder, and the name of the client certificate for the command line."""
 
     folder: Path
     client: str
@@ -99,7 +100,7 @@ class TlsConfig:
         return self.folder / f"node-{name}.crt"
 
     def of_client(self) -> Path:
-        """Return the path of the client's certificate, or of a node's on a host that has no client certificate."""
+        """Return the path of the client certificate. If that file is missing, fall back on a node's certificate."""
         own = self.folder / f"client-{self.client}.crt"
         return own if own.exists() else next(iter(sorted(self.folder.glob("node-*.crt"))), own)
 
@@ -110,12 +111,12 @@ class BackupConfig:
 
     target: str
     key: Path | None = None
-    # Older backups are removed. None keeps everything.
+    # The number of days for which backups are kept, or None to keep them forever.
     keep_days: int | None = None
-    # The leader stops acknowledging writes if the target has not answered for this long, or lacks writes acknowledged
-    # this long ago, because another cluster may have taken over. None disables this.
+    # The leader stops acknowledging writes if the backup storage has not answered for this many seconds, because a
+    # standby may have taken over. It also stops if the backup lags by this much. None disables both checks.
     lease_s: float | None = dataclasses.field(default=None, metadata={"low": 2.0, "high": 3600.0})
-    # New log entries are uploaded at this interval.
+    # The interval in seconds at which new log entries are uploaded to the backup.
     interval_s: float = dataclasses.field(default=0.5, metadata={"low": 0.02, "high": 2.0})
 
 
@@ -160,7 +161,7 @@ class LimitsConfig:
     queue_requests_max: int = _setting(20_000, 1, 1_000_000)
     queue_bytes_max: int = _setting(128 * MIB, 64 * KIB, 4096 * MIB)
     request_timeout_s: float = _setting(5.0, 0.05, 600.0)
-    # A node that is being stopped waits this long for requests in flight, and as long again for a snapshot.
+    # A stopping node waits up to this many seconds for requests in flight, and then up to as many for a snapshot.
     stop_timeout_s: float = _setting(5.0, 0.0, 600.0)
 
 
@@ -192,7 +193,7 @@ class SnapshotConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScrubConfig:
-    """The [scrub] section: how often and how fast a node rereads its disk to find damage. A rate of 0 means never."""
+    """The [scrub] section: how often and how fast a node rereads its files to find damage. A rate of 0 disables it."""
 
     interval_s: float = _setting(86_400.0, 0.01, 31_536_000.0)
     rate_bytes_max: int = _setting(4 * MIB, 0, 4096 * MIB)
@@ -200,7 +201,7 @@ class ScrubConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryConfig:
-    """The [history] section: how much memory a node may use to cache sealed history and its index."""
+    """The [history] section: how much memory a node may use to cache the files of past transfers and their index."""
 
     cache_bytes_max: int = _setting(32 * MIB, 4 * KIB, 1_048_576 * MIB)
 
@@ -212,11 +213,11 @@ class ClusterConfig:
     path: Path
     cluster_id: str
     nodes: Mapping[str, NodeConfig]
-    # The leader should be in this zone. "" means anywhere.
+    # The zone in which the leader should preferably run, or "" for no preference.
     leader_zone: str = ""
     # If True, an unhealthy leader hands over its leadership by itself.
     step_aside: bool = True
-    # A spare replaces a voter that has been silent for this long.
+    # A spare node takes the place of a voter once that voter has been unreachable for this many seconds.
     replace_after_s: float = _setting(600.0, 2.0, 86_400.0)
     tls: TlsConfig | None = None
     backup: BackupConfig | None = None
@@ -242,7 +243,7 @@ class ClusterConfig:
 
     @property
     def preferred_leaders(self) -> tuple[str, ...]:
-        """Return the names of the nodes in `leader_zone`, or none if the leader may be anywhere."""
+        """Return the names of the nodes in `leader_zone`. The tuple is empty if no zone is preferred."""
         return tuple(node.name for node in self.nodes.values() if self.leader_zone and node.zone == self.leader_zone)
 
     @property
@@ -345,7 +346,7 @@ def render_local(
 
 
 class _Reader:
-    """Reads typed values from TOML tables, with uniform error messages. `where` is always a table's dotted name."""
+    """Reads typed values from TOML tables. Its methods take `where`, a table name such as "nodes.n1", for errors."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -385,10 +386,10 @@ class _Reader:
         self.check_keys(name, table, fields)
         return kind(**{key: self.number(name, fields[key], value) for key, value in table.items()})
 
-    def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:  # Any: int or float.
+    def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:  # Returns an int or a float.
         whole = isinstance(field.default, int)
         low, high = field.metadata["low"], field.metadata["high"]
-        # Booleans are excluded because they are ints in Python. NaN fails the range check.
+        # `bool` needs its own test because it is a subclass of `int`. NaN is refused by the range comparison.
         if isinstance(value, int if whole else int | float) and not isinstance(value, bool) and low <= value <= high:
             return value if whole else float(value)
         kind = "a whole number" if whole else "a number"
@@ -458,7 +459,7 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
             joins=_flag(reader, where, "joins", table),
             spare=_flag(reader, where, "spare", table),
             zone=_zone(reader, where, "zone", table),
-            # The metrics port carries no secrets and no payments, so it may use any host even without TLS.
+            # `has_tls=True` lifts the loopback-only rule, because the metrics port carries no secrets or payments.
             metrics=_address(reader, where, "metrics", table, has_tls=True) if "metrics" in table else "",
             **{
                 key: _address(reader, where, key, table, has_tls=has_tls)
@@ -500,8 +501,7 @@ def _address(reader: _Reader, where: str, key: str, table: Mapping[str, object],
 def address_complaint(address: str, *, has_tls: bool, is_dialled: bool = True) -> str:
     """Return what is wrong with a node's address, or "" if it is valid.
 
-    Without TLS only loopback addresses are allowed. `is_dialled` says that others connect to it, so it cannot be
-    0.0.0.0.
+    Without TLS, only loopback addresses are valid. If others connect to the address (`is_dialled`), 0.0.0.0 is invalid.
     """
     try:
         host, _ = split_address(address)

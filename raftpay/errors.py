@@ -19,9 +19,9 @@ RaftpayError
 │   └── TlsError             a certificate was refused, or one side speaks no TLS; also a ConnectionError
 ├── RaftError                the consensus engine
 │   ├── NotLeaderError       this node does not lead; names the leader if known
-│   ├── LeadershipLostError  the entry was sent, its outcome is open
+│   ├── LeadershipLostError  the entry was appended, but it is unknown whether it will be committed
 │   ├── MembershipError      a membership change that is impossible, or not possible now
-│   ├── ClockError           the members' clocks allow no time for a command
+│   ├── ClockError           the nodes' clocks are too unreliable to timestamp a write
 │   └── EngineStoppedError   the engine met a fatal error
 │       └── EntryFailedError  applying a committed entry raised an exception
 └── ClientError              what a caller of the client library sees
@@ -46,11 +46,11 @@ class QueryError(RaftpayError):
 
 
 class LocalClusterError(RaftpayError):
-    """A node of the local cluster died or did not start, or the cluster is not running, or is already running."""
+    """A local cluster cannot be used as asked: a node died or failed to start, or the cluster is down or already up."""
 
 
 class LedgerClosedError(RaftpayError):
-    """The ledger was restored, and nobody has opened it yet. Nothing was written."""
+    """The ledger is read-only, because it was restored and has not been opened for writes. Nothing was written."""
 
 
 class StorageError(RaftpayError):
@@ -62,7 +62,7 @@ class DataDirectoryError(StorageError):
 
 
 class CorruptionError(StorageError):
-    """The data read back differs from what was written. The node does not start as a voter until it is rebuilt."""
+    """The data read back differs from what was written. The node must be rebuilt before it can vote again."""
 
 
 class UnreadableError(CorruptionError):
@@ -122,7 +122,7 @@ class NotLeaderError(RaftError):
 
 
 class LeadershipLostError(RaftError):
-    """The entry was appended here, then leadership was lost: it may or may not be committed."""
+    """This node lost its leadership after appending the entry, so it is unknown whether the entry will be committed."""
 
 
 class MembershipError(RaftError):
@@ -141,11 +141,11 @@ class ClockError(RaftError):
 
 
 class EngineStoppedError(RaftError):
-    """The engine stopped after a fatal error, such as a failed apply or a conflict below the commit index."""
+    """The Raft engine stopped after a fatal error, such as an entry that conflicts with a committed one."""
 
 
 class EntryFailedError(EngineStoppedError):
-    """Applying a committed entry raised an exception, which is a bug. `cause` names its type and source line."""
+    """Applying a committed entry raised an exception, which is a bug. `cause` is its type and where it was raised."""
 
     def __init__(self, index: int, payload: bytes, error: Exception) -> None:
         self.index, self.payload, self.cause = index, payload, type(error).__name__
@@ -163,9 +163,9 @@ class EntryFailedError(EngineStoppedError):
 class ClientError(RaftpayError):
     """Base of the errors that a client's calls raise. The subclass says whether the request took effect.
 
-    That covers every attempt that this client has made with the same ids, not only the failed call. It cannot cover
-    other clients or earlier runs of the program: pass `sent_before=True` if there may have been any. An Outcome stays
-    true, whatever a later call raises.
+    The subclass accounts for every attempt that this client has made with the same ids, not only the failed call. It
+    cannot account for other clients or earlier runs of the program: pass `sent_before=True` if they may have sent these
+    ids. An Outcome that a call has returned remains valid, even if a later call raises.
 
     args: what went wrong, then what to do.
     """
@@ -177,15 +177,15 @@ class ClientError(RaftpayError):
 class NotCommitted(ClientError):
     """No attempt of this client took effect, and none will. It is safe to send the request again, with the same ids.
 
-    Another process may still have sent those ids, so this is no reason to pay with new ones.
+    Do not switch to new ids: if another process has sent the same ids, that would pay twice.
     """
 
 
 class OutcomeUnknown(ClientError):
-    """It may have happened, or still may. Send the same request again, with the same ids: it takes effect at most once.
+    """The request may have taken effect, or still may. Send it again with the same ids: it takes effect at most once.
 
-    Only an answer from the ledger for the same ids settles it. A lookup that finds nothing does not: an attempt may be
-    waiting in the log of a node that is down.
+    Only the ledger's answer to such a retry tells the outcome. A lookup that finds nothing proves nothing, because the
+    request may be waiting in the log of a node that is down.
     """
 
 
@@ -213,21 +213,22 @@ class Rejected(ClientError):
 
 
 class BooksRestored(Rejected):
-    """The ledger was restored from a backup since this client first used it, so this client may no longer write.
+    """The ledger was restored from a backup since this client first used it, so this client's writes are refused.
 
-    Acknowledged payments may be missing, and sending one again would make it again. Find out what is missing, then
-    continue with a new client. As the `__cause__` of OutcomeUnknown, it means that retrying will bring no outcome.
+    The restore may have lost acknowledged payments, and resending a lost one would execute it a second time. Find out
+    what is missing, then continue with a new client. If this error is the `__cause__` of an OutcomeUnknown, retrying
+    will not reveal the outcome.
     """
 
     code = "restored"
 
 
 class CursorLost(Rejected):
-    """The cursor belongs to another ledger, or to this one before a restore: what you read may no longer be true.
+    """The cursor is from another ledger, or from before a restore. Events that you have read may no longer exist.
 
-    rewind_to, sequence: where to continue, and the number of the last event that survived. First undo the events with
-        greater numbers. If `rewind_to` is "", no such place is known: check that this is the right ledger, read it
-        again from the start, and compare that with what you have.
+    rewind_to, sequence: the cursor and the sequence number of the last event that survived. Undo the events with
+        greater numbers, then continue after `rewind_to`. If `rewind_to` is "", that event is not known: check that this
+        is the right ledger, read it again from the start, and compare that with what you have.
     """
 
     code = "cursor"

@@ -1,6 +1,6 @@
 """Keeps the import paths of earlier releases working after their modules have moved.
 
-`raftpay/__init__.py` installs the finder below. Python asks it last, so it sees only the paths that no file provides.
+`raftpay/__init__.py` appends an import finder to `sys.meta_path`. Being last, it gets only paths that have no file.
 """
 
 import sys
@@ -11,7 +11,7 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Final
 
-# Each former path, and the module whose names it offers. None marks a package that only holds other former paths.
+# Maps each old import path to the module that replaces it. None marks an empty parent package of other old paths.
 FORMER_PATHS: Final = {
     "raftpay.gateway.views": "raftpay.app.views",
     "raftpay.operations": "raftpay.protocol",
@@ -30,7 +30,7 @@ FORMER_PATHS: Final = {
 
 
 def _former_names(path: str, target: ModuleType) -> dict[str, object]:
-    """Return the names that the former path offered, but that its target module has lost or renamed."""
+    """Return the names that the old module `path` had, but that its replacement `target` has dropped or renamed."""
     if path == "raftpay.ops.statement":
         camt = import_module("raftpay.payments.iso20022.camt")
         return {
@@ -58,7 +58,7 @@ class _FormerPathFinder:
     def find_spec(self, name: str, _path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
         if name not in FORMER_PATHS:
             return None
-        # Inheriting from importlib.abc.Loader would satisfy the type checker, but importing it is slow.
+        # mypy wants an importlib.abc.Loader here. This class does not inherit from it, because that import is slow.
         return ModuleSpec(name, self, is_package=FORMER_PATHS[name] is None)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:

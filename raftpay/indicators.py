@@ -1,8 +1,8 @@
 """Declares a node's health indicators. Each is a field of `Sample` or `PeerSample`, with its unit and meaning.
 
-server/sampler.py measures them every second, and raftpay.health evaluates them. /metrics and the bug report are
-generated from the tables at the end. Samples are stored and sent as arrays: append new fields with a default, and never
-reorder or remove one.
+server/sampler.py measures them every second, and raftpay.health evaluates them. /metrics and the bug report list them
+automatically. Samples are stored and sent as arrays, so append new fields with a default, and never reorder or remove a
+field.
 """
 
 from typing import Annotated, Final, NamedTuple, get_args, get_type_hints
@@ -13,9 +13,7 @@ SAMPLES_MAX: Final = 15 * 60
 
 
 class IndicatorInfo(NamedTuple):
-    """The unit and description of an indicator."""
-
-    # The unit is "seconds", "bytes", "ratio", "flag", "number" (a level), or "count" (events within one sample).
+    # One of "seconds", "bytes", "ratio", "flag", "number" (a current value) or "count" (events during one sample).
     unit: str
     meaning: str
 
@@ -40,7 +38,8 @@ class PeerSample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
 class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
     """About one second of measurements of one node. A value is None if it was not or cannot be measured."""
 
-    # The sample ends at this time, in seconds since the epoch. After the node's start it follows the monotonic clock.
+    # The end of the sample, in seconds since the epoch. It is computed from the node's start time and the monotonic
+    # clock, so it ignores later changes of the wall clock.
     time_s: float
     # The sample covers this many seconds, which is more than one if the node was stalled.
     span_s: float = 1.0
@@ -98,9 +97,9 @@ class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
 class Samples(Struct, frozen=True):
     """A node's recent samples, oldest first, with gaps where the node was down."""
 
-    # This is the current time on the clock that the samples use.
+    # The node's current time, on the same clock as the samples' `time_s`.
     now_s: float
-    # This id is the same for nodes that run on one kernel, or "" if unknown.
+    # An id of the machine that the node runs on, or "" if unknown. Containers that share a kernel have the same id.
     machine: str
     samples: list[Sample]
 

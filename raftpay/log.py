@@ -15,7 +15,7 @@ import time
 from typing import Final
 
 _FIELDS: Final = "raftpay_fields"
-# This matches a %-placeholder in a log message, and captures its key if it is written as key=%s.
+# Matches a %-placeholder in a log message. In "node=%s", it also captures the field name "node".
 _PLACEHOLDER: Final = re.compile(r"(?:(\w+)=)?%[-+.\d]*[a-z]")
 # At most this many lines wait for a slow reader of stderr. Further lines are dropped and counted.
 LINES_WAITING_MAX: Final = 10_000
@@ -24,7 +24,7 @@ FLUSH_TIMEOUT_S: Final = 2.0
 
 
 def log_line(logger: logging.Logger, level: int, message: str, **fields: object) -> None:
-    """Log a message with fields. Cheap if the level is off."""
+    """Log a message with key=value fields. This does almost no work if the level is disabled."""
     if logger.isEnabledFor(level):
         logger.log(level, message, extra={_FIELDS: fields})
 
@@ -43,7 +43,7 @@ class LineFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats a record as a JSON object with its time, level, logger, message and fields, including key=%s ones."""
+    """Formats a record as one JSON object. Each "key=%s" in the message also becomes a field of that object."""
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -78,9 +78,9 @@ class BackgroundHandler(logging.Handler):
     def __init__(self, fd: int) -> None:
         super().__init__()
         self._fd = fd
-        # The thread writes bytes, sets an Event when it reaches one, and exits at None.
+        # The writer thread's queue. Bytes are a line to write, an Event is set once reached, and None ends the thread.
         self._lines: queue.SimpleQueue[bytes | threading.Event | None] = queue.SimpleQueue()
-        # These count lines that were not queued, not written, and reported as lost. Each has one writer at a time.
+        # Counts of lost lines: never queued, failed to write, and already reported. No two threads update one at once.
         self._dropped = self._failed = self._reported = 0
         self._is_mid_line = False
         threading.Thread(target=self._run, name="raftpay log", daemon=True).start()
@@ -119,7 +119,7 @@ class BackgroundHandler(logging.Handler):
                     self._reported += lost
 
     def _try_write(self, line: bytes) -> bool:
-        """Write a line and return whether that worked. This avoids sys.stderr, whose lock a stuck thread would hold."""
+        """Write a line, and return whether that worked. sys.stderr is avoided: a blocked write would keep its lock."""
         rest = b"\n" + line if self._is_mid_line else line
         while rest:
             try:

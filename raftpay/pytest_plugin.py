@@ -1,4 +1,4 @@
-"""pytest fixtures that give an application's tests a real local cluster. pytest finds them by an entry point.
+"""pytest fixtures that give an application's tests a real local cluster. They are available once raftpay is installed.
 
 Every run of pytest loads this module, so the rest of raftpay is imported only when a test asks for a fixture.
 """
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def raftpay_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
-    """A cluster of three processes that all tests share, with `addresses`. Give each test its own account ids."""
+    """A three-node cluster that all tests share; connect to its `addresses`. Give each test its own account ids."""
     yield from _run_cluster(tmp_path_factory.mktemp("raftpay"))
 
 
 @pytest.fixture
 def raftpay_fresh_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
-    """A cluster with an empty ledger for this test alone, which may `kill`, `pause` and `start_node` its nodes."""
+    """A new, empty cluster for one test. The test can call its methods `kill`, `pause` and `start_node`."""
     yield from _run_cluster(tmp_path_factory.mktemp("raftpay"))
 
 
@@ -37,7 +37,7 @@ def raftpay_client(raftpay_cluster: "LocalCluster") -> Iterator["Client"]:
 
 
 def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
-    # Fail rather than skip, because a skipped test suite would stay green without having run.
+    # If the server's dependencies are missing, fail the test. Skipping would let CI pass without running it.
     if find_spec("pysyncobj") is None:
         pytest.fail(
             "this fixture runs raftpay nodes, but only the client is installed. Install raftpay with the server extra: "

@@ -1,7 +1,7 @@
 """Parses the dates and times that people type in commands and SQL, and formats timestamps. Ambiguous input is refused.
 
-`datetime.fromisoformat` is not enough. It accepts any character between date and time, so that 2026-01-31+08:00 is
-eight in the morning. It also reads 12.5 as half a second after noon, and drops nanoseconds.
+`datetime.fromisoformat` alone would misread some input. It reads 2026-01-31+08:00 as 8 a.m., not as a date with an
+offset. It reads the time 12.5 as half a second after noon. It also drops nanoseconds.
 """
 
 import re
@@ -19,7 +19,7 @@ _FORM: Final = re.compile(
     re.ASCII,
 )
 _MONTHS: Final = "january february march april may june july august september october november december".split()  # noqa: SIM905 - one line
-# These match dates that are not in ISO 8601. With slashes or dashes, either the day or the month may come first.
+# Patterns for dates that are not in ISO 8601. In forms like 31/01/2026, either the day or the month may come first.
 _DATES: Final = tuple(
     re.compile(rf"{form}(?=$|[ ,Tt])", re.ASCII)
     for form in (
@@ -34,8 +34,7 @@ _EXAMPLES: Final = "2026-01-31, 2026-01-31T12:00:00 (UTC), 2026-01-31T12:00:00+0
 
 
 class TimeRange(NamedTuple):
-    """A parsed time in nanoseconds since the epoch. A date lasts from `start` to before `end`; an instant has both
-    equal."""
+    """A parsed date or instant, in nanoseconds since the epoch. `end` is exclusive; an instant has `end == start`."""
 
     start: int
     end: int
@@ -43,7 +42,7 @@ class TimeRange(NamedTuple):
 
 def timestamp_of(time_ns: int) -> str:
     """Format a time as RFC 3339 in UTC, with nanoseconds."""
-    # This avoids datetime's formatting, which would take most of the time of rendering a page of history.
+    # The text is built by hand, because datetime's formatting would dominate the time to render a page of transfers.
     minute, rest = time_ns // 60_000_000_000, str(time_ns % 60_000_000_000 + 10**11)
     return f"{_day(minute // 1440)}{_MINUTES[minute % 1440]}{rest[1:3]}.{rest[3:]}Z"
 
@@ -64,7 +63,7 @@ def parse_time(text: str) -> TimeRange:
     Raises ValueError, with a message for the person who typed it.
     """
     found = _FORM.fullmatch(_as_iso(text.strip()))
-    # ISO 8601 allows fractions of hours and minutes, but 12.30 is more likely meant as 12:30.
+    # Accept a fraction only after seconds. ISO 8601 reads 12.30 as 12.3 hours, but the user probably meant 12:30.
     if found is None or (found["fraction"] and len(found["clock"].replace(":", "")) < len("hhmmss")):
         raise ValueError(f"{text!r} is not a date or time such as {_EXAMPLES}")
     try:
