@@ -32,14 +32,14 @@ def check_confirmed(
     rest: str,
     hint: str,
 ) -> None:
-    """Raise a ConfigError that asks the user what to do with a partly paid file, unless --rest has confirmed it.
+    """Raise a ConfigError that asks the user what to do with a partly paid file, unless `rest` is the right code.
 
-    If a paid line is gone and there are new lines, one of them may be the paid line in edited form. Then --rest is not
-    accepted either.
+    The error message gives the confirmation code to pass to --rest. No code is accepted if a paid line has vanished
+    from the file and unpaid lines remain: one of those may be the paid line after an edit.
     """
     left = difference.unpaid if earlier else overlap.left
     is_altered = bool(left and (difference.gone or overlap.altered))
-    # The confirmation code is tied to this version of the file, because the command may be rerun on another.
+    # The code for --rest includes the start of the file's digest, so it cannot confirm another version of the file.
     answer = f"{left}-{version.content[:4]}"
     if rest == answer and not is_altered:
         return
@@ -47,7 +47,7 @@ def check_confirmed(
     if is_altered:
         parts.append(_RESTORE)
     elif left:
-        # A corrected line keeps its id, and a refused id cannot be used again, so files with ids also need a retry.
+        # In a file with ids, a corrected line still has the id that the ledger refused, so it needs --retry-refused.
         retry = "--retry-refused " if version.has_ids else ""
         what = "these are the same payments" if overlap.related else "it is the same file, corrected or extended"
         parts.append(f"If {what}: {retry}--rest {answer} pays what is left.")
@@ -93,8 +93,8 @@ def _named(runs: Sequence[FileRun]) -> str:
     return "; ".join(names) + (f"; and {len(runs) - len(names):,} more" if len(runs) > len(names) else "")
 
 
-# The check tries this many lines from the start of the file, which people often pay first as a trial, and as many from
-# the rest. Each id is padded with zeros to every width up to `_WIDTH_MAX`.
+# `check_leading_zeros` tests this many lines from the start of the file, because people often pay those first as a
+# trial. It tests up to as many from the rest of the file, padding each id with zeros to every width up to `_WIDTH_MAX`.
 _LINES_MAX: Final = 100
 _WIDTH_MAX: Final = 24
 
@@ -102,7 +102,7 @@ _WIDTH_MAX: Final = 24
 async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient, name: str) -> None:
     """Raise ConfigError if a line was already paid under an id that differs only in leading zeros or a trailing ".0".
 
-    Spreadsheets turn the id 000101 into 101 or 101.0, which would pay the line again.
+    Spreadsheets turn the id 000101 into 101 or 101.0. The ledger would take that for a new id and pay the line again.
     """
     sample, step, count = list[tuple[int, Transfer]](), 1, 0
     first = list[tuple[int, Transfer]]()

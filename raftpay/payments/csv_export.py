@@ -35,12 +35,12 @@ ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overd
 
 
 def fits_in_line(payment: Transfer) -> bool:
-    """Return whether a CSV line can express this transfer exactly, so that a resend is answered `exists`."""
+    """Return whether a line of a payments file can express this transfer's flags and timeout exactly."""
     return payment.flags in (0, _PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
 
 
 def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
-    """Return a transfer's fields for PAYMENT_COLUMNS. Whoever pays the file must declare non-ISO currencies."""
+    """Return a transfer as the cells of one CSV line, in the order of PAYMENT_COLUMNS."""
     return [
         payment.debit_account,
         payment.credit_account,
@@ -55,7 +55,10 @@ def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
 
 
 def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
-    """Return an account's fields for ACCOUNT_COLUMNS. The flags for linked and imported accounts are left out."""
+    """Return an account as the cells of one CSV line, in the order of ACCOUNT_COLUMNS.
+
+    The flags `linked` and `imported` are left out, because an accounts file cannot set them.
+    """
     limit = account.overdraft_limit
     return [
         account.id,
@@ -67,7 +70,7 @@ def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
     ]
 
 
-# The columns from `id` to `reference` have the same names as in a file for `raftpay pay`.
+# The columns of a statement. Those from `id` to `reference` have the same names as in a file for `raftpay pay`.
 _LINE_COLUMNS: Final = (
     *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
     *("kind", "change", "balance", END_TO_END_ID, "metadata"),
@@ -77,9 +80,9 @@ GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
 
 
 def line_columns(period: Period) -> tuple[str, ...]:
-    """Return the column names of a statement. Only a statement by value date has `value_date`.
+    """Return the column names of a statement. Only a statement by value date has the column `value_date`.
 
-    Existing programs load statements by booking time into tables that have exactly the other columns.
+    Adding it to other statements would break existing programs that load them into tables with fixed columns.
     """
     return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
 

@@ -1,8 +1,8 @@
 """Writes CSV files so that a spreadsheet never runs user-supplied text as a formula. `unescape_cell` restores the text.
 
 A spreadsheet runs a cell that starts with = + - or @ as a formula, even after blanks. Such a cell gets a leading
-apostrophe, which is how spreadsheets mark text. Control characters could end a row or drive a terminal, so a cell that
-has any also gets the apostrophe, and each is written as its Unicode picture, such as ␊ for a line feed.
+apostrophe, which is how spreadsheets mark text. A cell with control characters gets the apostrophe too. Those
+characters could end a row or command a terminal, so each is replaced by its Unicode symbol, such as ␊ for a line feed.
 """
 
 import csv
@@ -10,13 +10,13 @@ import re
 from collections.abc import Iterable
 from typing import Final, TextIO
 
-# A spreadsheet saves a long number that it has rounded like 1.23E+15. `pay` rejects such a cell unless it is marked as
-# text.
+# Matches a number such as 1.23E+15, which is how a spreadsheet saves a long number after rounding it. `raftpay pay`
+# rejects such a cell unless a leading apostrophe marks it as text.
 SCIENTIFIC: Final = re.compile(r" *[0-9](?:[.,][0-9]+)?[Ee]\+[0-9]{2,3} *")
 
 _CONTROLS: Final = "\x00-\x1f\x7f-\x9f"
-# Unicode has pictures only for the first 33 control characters. Other control characters, and pictures in the original
-# text, are written as this escape character and four hexadecimal digits.
+# This character and four hexadecimal digits encode a control character that has no Unicode symbol such as ␊. They also
+# encode such a symbol if the original text contains it.
 _ESCAPE: Final = "\u2426"
 _PICTURES: Final = "\u2400-\u2426"
 _SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
@@ -24,7 +24,7 @@ _RISKY: Final = re.compile(rf"\A'*\s*[{_SIGNS}]|[{_CONTROLS}]|\A'.*[{_PICTURES}]
 _HIDDEN: Final = re.compile(f"[{_CONTROLS}{_PICTURES}]")
 _SHOWN: Final = re.compile(f"{_ESCAPE}[0-9a-f]{{4}}|[\u2400-\u241f]")
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")
-# In locales whose list separator is a semicolon, a spreadsheet starts a new cell after one, even inside quotes.
+# Matches a semicolon before a formula. In some locales a spreadsheet starts a new cell there, even inside quotes.
 _AFTER_SEMICOLON: Final = re.compile(rf";(?=[\s\"]*[{_SIGNS}])")
 
 
@@ -36,7 +36,7 @@ def escape_cell(cell: str) -> str:
 
 
 def unescape_cell(cell: str) -> str:
-    """Undo `escape_cell`. A cell that it cannot have written, such as 't Hooft, is returned unchanged."""
+    """Undo `escape_cell`. A cell whose leading apostrophe is not an escape, such as the name 't Hooft, is unchanged."""
     if not cell.startswith("'"):
         return cell
     meant = _SHOWN.sub(_character, cell[1:])

@@ -1,13 +1,11 @@
-"""Compact summaries of a file's payments, by which `raftpay pay` recognises copies of a file and overlaps between
-files.
+"""Summarises a file's payments compactly, so that `raftpay pay` recognises copies of the file and overlaps with it.
 
-A `FileFingerprint` identifies the same payments in other bytes, as when a file is saved again in another dialect or as
-a workbook. The first file with these payments is recorded under their digest. A later copy takes over that file's
-digest and line numbers, so it sends the very same ids.
+A `FileFingerprint` is a digest of the payments alone, so it stays the same if the file is saved in another format. The
+ledger records the first file with each fingerprint. A later copy is paid with that file's ids, and so pays nothing
+twice.
 
-A `Sketch` has six bytes for each payment, enough to tell whether two files overlap without reading either. It only
-selects the files that overlap.py then compares exactly. Sketches are stored in the ledger, so their format must not
-change.
+A `Sketch` has six bytes of checksums for each payment. Comparing sketches finds the files that may overlap, and
+overlap.py then compares those files exactly. Sketches are stored in the ledger, so their format must not change.
 """
 
 import base64
@@ -29,17 +27,17 @@ _FIRST_LINE: Final = 2
 
 
 class FileFingerprint:
-    """Computes a digest of a file's payments in their order, and notes the lines on which they are."""
+    """Computes a digest of a file's payments in their order, and records the line number of each payment."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
-        # This stores an index and a line number for each payment that is not on the line after the previous one.
+        # Pairs of (payment index, line number), one for each payment that does not directly follow the previous line.
         self._jumps = array("Q")
         self._next = _FIRST_LINE
         self.count = 0
 
     def see(self, lines: Iterable[int], contents: Sequence[bytes]) -> None:
-        """Add payments by their line numbers and contents, whose encoding must be self-delimiting, as msgpack is."""
+        """Add payments, given their line numbers and their contents encoded as msgpack, which needs no separators."""
         self._hash.update(b"".join(contents))
         for before, line in enumerate(lines, self.count):
             if line != self._next:
@@ -63,7 +61,7 @@ class OriginalFile:
     # The digest of that file's bytes, and its number of lines.
     content: str
     lines: int
-    # Pairs of a payment's index and its line, wherever that file skips lines.
+    # Pairs of (payment index, line number), one for each payment that follows a skipped line in the original file.
     jumps: "array[int]"
 
     def numbers(self) -> Iterator[int]:
@@ -76,7 +74,8 @@ class OriginalFile:
 
 
 _KEY_BYTES, _TAG_BYTES = 4, 2
-# A set takes 20 times the memory of an array, so a long file is compared in parts of at least this many payments.
+# Comparing sketches builds a set, which takes 20 times the memory of an array. To save memory, a long sketch is
+# compared in parts. Each part has at least this many payments.
 _PART_KEYS_MIN: Final = 150_000
 _PARTS_MAX: Final = 8
 
@@ -109,7 +108,7 @@ class Sketch:
         return shared
 
     def count(self, keys: set[int]) -> tuple[Counter[int], Counter[tuple[int, int]]]:
-        """Count the payments that have one of these `keys`: once by key, and once by pair of key and tag."""
+        """Return two counters of the payments whose key is in `keys`: one by key, and one by the pair (key, tag)."""
         chosen = bytes(map(keys.__contains__, self.keys))
         own = list(compress(self.keys, chosen))
         return Counter(own), Counter(zip(own, compress(self.tags, chosen), strict=True))

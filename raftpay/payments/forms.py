@@ -1,8 +1,8 @@
 """Validates the fields of one line of a payments or accounts file, and turns them into a Transfer or an Account.
 
-These checks never refuse more than the ledger would. They only do so sooner, without a cluster, and can quote the line.
-A refusal carries the name and the ISO 20022 code of the ledger's result, if there is one. Checks that depend on the
-ledger's state, such as whether an account exists or has funds, are left to the ledger.
+The checks repeat those of the ledger and are never stricter. Their advantage is that they need no cluster and can quote
+the line. A rejected line gets the result name and ISO 20022 code that the ledger would give it, if there is one. Checks
+that depend on the ledger's state, such as whether an account exists or has funds, are left to the ledger.
 """
 
 import re
@@ -42,7 +42,7 @@ _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
 _ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
 _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 _WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
-# A file may set only these account flags. Linked accounts and imported timestamps would break when split into batches.
+# An accounts file may set only these flags. `linked` and `imported` would not work, since the file is sent in batches.
 ACCOUNT_FLAGS: Final = {
     flag.name.lower(): flag
     for flag in (
@@ -54,13 +54,12 @@ ACCOUNT_FLAGS: Final = {
 }
 
 _AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
-# These tuples are indexed by result number, which works because the numbers are contiguous from 0.
 _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
 _ACCOUNT_RESULTS: Final = tuple(CreateAccountResult)
 
 
 class RejectionReason(NamedTuple):
-    """Why a line is not in the ledger: the result's name for programs, an ISO 20022 code, and advice for people."""
+    """Why a line was rejected: the result's name for programs, an ISO 20022 code, and advice for people."""
 
     result: str
     iso_reason: str | None
@@ -71,12 +70,13 @@ _RETRY: Final = (
     "Nothing was paid. When the cause is fixed, run the file with --retry-refused, or pay the line in another file, "
     "never both"
 )
-# This replaces the ledger's own advice to use a new id, which would pay the whole amount a second time.
+# The advice for a line whose id was already paid with different fields. The ledger's own advice is to use a new id,
+# which would pay the whole amount a second time.
 _PAID_OTHERWISE: Final = (
     "A payment was made with this id, and the line says something else. If it means that payment, look it up, restore "
     "the line as it was paid, and pay only the difference, with a new id; if it means another one, give it a new id"
 )
-# These reasons replace the ledger's own wording where its advice would be wrong for a line of a file.
+# Explanations by result number, for the results where the ledger's own advice would be wrong for a line of a file.
 _REASONS: Final = {
     int(CreateTransferResult.ID_ALREADY_FAILED): RejectionReason(
         "id_already_failed", "AM05", f"The ledger refused this payment in an earlier run. {_RETRY}"
@@ -108,7 +108,7 @@ _REASONS: Final = {
 
 
 class LineError(Exception):
-    """A line cannot become a transfer or an account. The file's reader catches this error and rejects the line."""
+    """Raised for a line that cannot become a transfer or an account. The file's reader then rejects that line."""
 
     def __init__(self, result: str, iso_reason: str | None, reason: str) -> None:
         super().__init__(reason)
@@ -131,20 +131,20 @@ class Form(Protocol):
     """Defines the columns of one kind of file, payments or accounts, and how a line becomes a ledger event."""
 
     noun: str
-    # The names of the columns that a file must have, and of those that it may have.
+    # The names of the file's required columns and of its optional columns.
     required: tuple[str, ...]
     optional: tuple[str, ...]
-    # The numbers of the two results that mean that an event is in the ledger.
+    # The ledger's result numbers for `created` and `exists`. Both mean that the transfer or account is in the ledger.
     created: int
     exists: int
     made_ids: int
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer | Account:
-        """Validate a line's fields and return its event. Raises LineError. Call this once per line, in order."""
+        """Return the transfer or account for a line's fields, or raise LineError. Call this once per line, in order."""
         ...
 
     def why(self, number: int) -> "RejectionReason":
-        """Explain a result number other than `created` and `exists`, and advise what to do about the line."""
+        """Explain the ledger's result `number` for a rejected line, and advise what to do about the line."""
         ...
 
     def total_minor(self, events: Sequence[Transfer | Account]) -> int:
@@ -154,15 +154,15 @@ class Form(Protocol):
 
 @dataclass(slots=True)
 class PaymentForm:
-    """Turns each line into a transfer. Without an id column, the id is `run`, a colon and the line number."""
+    """Turns each line of a payments file into a transfer. Without an id column, its id is "{run}:{line number}"."""
 
     run: str
     # The currencies outside ISO 4217 that are accepted, or None to accept any.
     own_currencies: Collection[str] | None = ()
     exponents: Mapping[str, int] = field(default_factory=dict)
-    # If set, this makes the ids instead of `run`, also for lines whose id field is empty.
+    # If set, this function generates the id of every line that has no id column or an empty id field.
     make_id: MakeId | None = None
-    # Maps a line's number to the number in its id. It is called once per line, in order.
+    # Maps a line's number to the number that ends its generated id. It is called once per line, in order.
     number: Callable[[int], int] = int
     # The number of lines so far that had no id of their own.
     made_ids: int = 0
@@ -194,7 +194,7 @@ class PaymentForm:
         if len(reference) > REFERENCE_LENGTH_MAX:
             check_reference(reference, invalid.REFERENCE_INVALID)
         metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, invalid.METADATA_INVALID)
-        # A plain payment has no defaults or implied flags, so it is built directly, which is faster than `transfer_of`.
+        # Building the Transfer directly is faster than `transfer_of`. Only a hold needs that function's defaults.
         payment = Transfer(
             payment_id, debit_account, credit_account, amount, code, 0, reference, currency, "", 0, 0, metadata
         )
@@ -211,8 +211,8 @@ class PaymentForm:
             return _REASONS[number]
         result = _TRANSFER_RESULTS[number]
         if result.result_class is ResultClass.STATE:
-            # Drop the ledger's advice to use a new id: the line could then be paid twice, once with that id and once by
-            # --retry-refused.
+            # Keep only the cause from the ledger's message, and drop its advice to use a new id. A user who followed
+            # that advice and also ran --retry-refused would pay the line twice.
             cause = result.sentence.partition(":")[0]
             return RejectionReason(result.wire_name, result.iso_reason, f"{cause}. {_RETRY}")
         if result.wire_name.startswith("exists_with"):
@@ -228,7 +228,7 @@ _PAYMENT_COLUMNS: Final = frozenset((*PaymentForm("").required, *PaymentForm("")
 
 @dataclass(slots=True)
 class AccountForm:
-    """Turns each line into an account. Every account has its own id, so loading the file again opens nothing twice."""
+    """Turns each line of an accounts file into an account. Each has an id, so loading the file twice is harmless."""
 
     own_currencies: Collection[str] | None = ()
     exponents: Mapping[str, int] = field(default_factory=dict)

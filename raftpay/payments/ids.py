@@ -1,14 +1,15 @@
-"""Gives each payment in a file its id, which is what keeps it from being paid twice.
+"""Generates the ids of a file's payments. The ledger accepts an id only once, so the id prevents a double payment.
 
-Unless the file has ids, the id comes from the line's position in the *run*, one attempt to pay one version of a file
-(register.py). Line 17 of run 1 has the id `HISTORY:1:17`. The line's content plays no part, so two equal lines are two
-payments, and an edit cannot give a paid line a new id unnoticed.
+If the file has no id column, the id comes from the line's number and the *run*: the record of paying one version of a
+file (register.py). Line 17 in the file's first run has the id `DIGEST:1:17`, where DIGEST identifies the file. The
+line's content plays no part. So two equal lines are two payments, and an edit cannot give a paid line a new id
+unnoticed.
 
-When the ledger refuses a payment, its id is *spent* and can never be used again. `--retry-refused` uses the next id,
-derived from the spent one. So each line has exactly one usable id, however often and by whomever the file is run.
+An id that the ledger has refused can never be used again. `--retry-refused` derives the next id from the refused one.
+So each line has exactly one usable id, however often and by whomever the file is run.
 
-`LegacyIds` reproduces the ids of release a4edf80, which older_releases.py looks for. Ledgers hold payments with these
-ids, so the formula must not change. The name is the value of --run, or else the file's name without its folder:
+`LegacyIds` reproduces the ids of raftpay's first release (a4edf80). Ledgers contain payments with these ids, so the
+formula must not change. In the formula, `name` is the value of --run, or else the file's name without its folder:
 
     id = UUIDv8 of BLAKE2b-128, person "raftpay pay id 1", over msgpack(name) + msgpack(content),
          and for the k-th repetition of a line in the file (k = 1, 2, …) + msgpack(k)
@@ -51,8 +52,10 @@ class SeenIds:
             self._buckets[number % _BUCKETS].append(number)
 
     def is_repeated(self) -> bool:
-        """Return whether an id occurred twice. A hash collision gives a false alarm once in a million files of 10
-        million lines."""
+        """Return whether any id was added twice.
+
+        A hash collision can give a false True. For files of 10 million lines, that happens to about one in a million.
+        """
         return any(len(set(bucket)) < len(bucket) for bucket in self._buckets)
 
 
@@ -78,15 +81,15 @@ def contents_of(payments: Iterable[Transfer]) -> list[bytes]:
 
 
 class LegacyIds:
-    """Generates the content-based ids that release a4edf80 gave to the lines of a file, in order.
+    """Generates the ids that raftpay's first release (a4edf80) derived from the contents of a file's lines, in order.
 
-    `lines` is an estimate of the number of lines, if one is known.
+    `lines` is the expected number of lines. It only sets the initial size of a hash table.
     """
 
     def __init__(self, name: str, lines: int = 0) -> None:
         self._of_name = blake2b(_encode(name), digest_size=_ID_BYTES, person=_PERSON)
-        # This open-addressing hash table holds 64 bits of each line's hash. A Python set would take five times the
-        # memory.
+        # An open-addressing hash table of the lines seen so far, with 64 bits of each line's hash. A Python set would
+        # take five times the memory.
         self._seen = array("Q")
         self._free_slots = 0
         self._resize(min(lines, _LINES_AT_FIRST_MAX) + 1)
@@ -119,7 +122,7 @@ class LegacyIds:
         return True
 
     def _resize(self, keys: int) -> None:
-        """Resize the hash table so that `keys` keys in all fill two thirds of its slots."""
+        """Resize the hash table to take `keys` keys in total, at which point it is two thirds full."""
         old, self._seen, self._free_slots = self._seen, array("Q", [0]) * (keys * 3 // 2 + 1), keys
         for key in filter(None, old):
             self._is_new(key)

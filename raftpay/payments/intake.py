@@ -1,33 +1,34 @@
 """Validates a file, and decides which of its lines were paid before, so that nobody is paid twice.
 
-Everything that a person must fix or decide comes up here, before the first payment is sent. A line is protected by its
-id: if it is sent with the id that has already paid it, the ledger answers `exists` and moves no money. So the task is
-to choose the file's *run* (register.py), from which the ids follow. The cases, for a table of payments:
+Everything that a person must correct or decide comes up here, before the first payment is sent. If a line is sent with
+the id that has already paid it, the ledger answers `exists` and moves no money. The ids come from the file's *run*, the
+record of paying one version of the file (register.py). So the task here is to choose the right run.
 
-| the file is | decided in | outcome |
+These are the cases for a CSV file or a workbook. "Asks" means that a ConfigError lists the lines and the user's
+options.
+
+| the file | decided in | outcome |
 | --- | --- | --- |
-| known by its bytes, and fully paid | `_try_open` | nothing is sent, unless it has holds |
-| known by its bytes, not fully paid | `_try_open` | its run resumes, with the same ids |
-| a paid file's payments, saved again | `_takes_place_of` | it counts as that file, and gets its ids |
-| one that release a4edf80 began | `OlderReleases.adopts` | it continues with that release's ids; asks if in doubt |
-| edited, under a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
-| ... with a paid line gone, and new ones | `check_confirmed` | refused even with --rest: one may be the paid line |
-| ... without its former id column | `_compare_versions` | refused |
-| ... with ids, none of them paid | `_begin_with_ids` | a new run; asks if it mostly repeats a recent version |
-| one whose ids lost leading zeros | `check_leading_zeros` | refused, unless --run is given |
-| without ids, and overlaps a recent file | `_begin_in_turn` | asks; --rest then pays only the other lines |
-| a renamed, edited copy, same --run name | `_begin` | it counts as an edited version of that run's file |
-| without ids, under a new --run name | `_check_new` | all lines are new; refused if a similar run is under way |
-| unknown, but has --rest | `_check_new` | refused |
-| unknown | `_begin` | a new run pays every line |
-| ... with an id that was paid earlier | `PaymentSubmitter` | that line is rejected as `id_paid_before` |
+| has known bytes, and is fully paid | `_try_open` | nothing is sent, unless it has holds |
+| has known bytes, and is not fully paid | `_try_open` | its run resumes, with the same ids |
+| is a known file in another format | `_takes_place_of` | it counts as that file, and gets its ids |
+| was begun by release a4edf80 | `OlderReleases.adopts` | it continues with that release's ids; asks if in doubt |
+| is edited, and has a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
+| ... lost a paid line, has unpaid ones | `check_confirmed` | refused even with --rest: one may be the paid line |
+| ... lost its id column | `_compare_versions` | refused |
+| ... has ids, none of them paid | `_begin_with_ids` | a new run; asks if it mostly repeats a recent version |
+| has ids that lost their leading zeros | `check_leading_zeros` | refused, unless --run is given |
+| has no ids, and overlaps a recent file | `_begin_in_turn` | asks; --rest then pays only the other lines |
+| is renamed and edited, same --run name | `_begin` | it counts as an edited version of that run's file |
+| has no ids, and a new --run name | `_check_new` | all lines are new; refused if a similar run is under way |
+| is unknown, but --rest is given | `_check_new` | refused |
+| is unknown | `_begin` | a new run pays every line |
+| ... has an id that was paid earlier | `PaymentSubmitter` | that line is rejected as `id_paid_before` |
 
-"Asks" means a ConfigError that lists the lines and the options (confirmation.py). Lines that an earlier version or
-another file has paid are sent with the ids that paid them. The ids that those files have not used are spent first, so
-that a request still in flight cannot pay a line too. If another command records a run first, the choice is made again.
+A line that an earlier version or another file has paid is sent with the id that paid it. Before that, the unused ids of
+those files are used up, so that a late request of theirs cannot pay a line as well.
 
-Accounts need no run, since each has its own id. An ISO 20022 message is recognised by its MsgId
-(iso20022/submission.py).
+A file of accounts needs no run, since each account has an id. An ISO 20022 message is recognised by its MsgId instead.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ from raftpay.payments.summary import Summary
 from raftpay.payments.versions import EarlierPayments, FileVersion, MinHashes, RunChoice, VersionDifference, choose_run
 from raftpay.protocol import LedgerClock
 
-# Choosing a run is tried at most this often, since other commands may record a run for the same file first.
+# The most attempts to record the start of a file's payment. One fails if another command records the same file first.
 _RACES_MAX: Final = 20
 
 
@@ -67,15 +68,15 @@ class _MalformedError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class PreparedFile:
-    """A file that has been validated and registered, and whose batches are ready to be sent."""
+    """A file that has been validated and recorded in the ledger, and whose batches are ready to be sent."""
 
     batches: CheckedBatches
     size: int
-    # The run that pays the file, or None for accounts and ISO 20022 messages.
+    # The ledger's record of paying this file, or None for a file of accounts or an ISO 20022 message.
     run: FileRun | None = None
-    # A payment made before this ledger time does not belong to this file, even if it has one of the file's ids.
+    # A ledger time. A payment that has one of this file's ids but was made before this time came from another file.
     since: int = 0
-    # Whether an earlier command started this run, and so may still have a request in flight.
+    # Whether an earlier command began to pay this file. Requests of that command may still be in flight.
     is_resumed: bool = False
 
 
@@ -89,7 +90,7 @@ def form_of(
     if options.noun is Noun.ACCOUNTS:
         return AccountForm(own_currencies, options.exponents)
     if options.is_lenient and not run:
-        # Without a run the file is only validated. Lenient mode allows empty ids, so generate placeholders.
+        # The file is only being validated. Lenient mode allows empty id fields, so they get placeholder ids.
         make_id = LegacyIds("").id_of
     return PaymentForm(run, own_currencies, options.exponents, make_id, number)
 
@@ -99,18 +100,18 @@ def copy_of(options: PayOptions) -> FileCopy:
 
 
 async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> PreparedFile:
-    """Read, validate and spool the whole file, and record in the ledger that its run begins.
+    """Validate the whole file, store its batches in a temporary file, and record in the ledger that its payment begins.
 
-    Raises ConfigError if a person has to act first, and OutcomeUnknown if no majority answers. Nothing was sent in
-    either case, but an earlier run may have paid some or all of the file.
+    Raises ConfigError if a person has to act first, and OutcomeUnknown if no majority answers. In both cases this
+    command has sent no payment, but an earlier command may have paid some or all of the file.
     """
     if source.options.noun is Noun.ACCOUNTS:
         return PreparedFile(await _check(source, form_of(source.options)), source.copy.size)
     if isinstance(source, MessageSource):
         return await _prepare_message(source, client)
     if source.options.clock is None:
-        # The cluster was slow to answer, so the table's dates were checked by this machine's clock. Check them again by
-        # the ledger's.
+        # The ledger's clock was not available when the file was opened, so its dates were checked by this machine's
+        # clock. Opening it again with the ledger's clock repeats that check.
         source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
     return await _PaymentIntake(source, client, on_notice).open()
 
@@ -121,10 +122,10 @@ async def _clock_of(client: AsyncClient) -> LedgerClock:
 
 
 async def _prepare_message(source: MessageSource, client: AsyncClient) -> PreparedFile:
-    """Validate an ISO 20022 message and record its MsgId in the ledger. A message has no versions or runs."""
+    """Validate an ISO 20022 message, and record its MsgId in the ledger, by which a resent message is recognised."""
     if source.options.clock is None:
-        # The cluster was slow to answer. Validate by this machine's clock first, so that errors are reported at once
-        # and a status report can be written even if the cluster never answers.
+        # The cluster has not yet told us its time. Validate by this machine's clock first, so that errors are reported
+        # at once and a status report can be written even if the cluster never answers.
         (await _check(source, form_of(source.options))).close()
         source.restart(await _clock_of(client))
     checked = await _check(source, form_of(source.options))
@@ -137,9 +138,10 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
 
 
 async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
-    """Parse and spool all lines of the file. Raises ConfigError if some are malformed, unless they are to be skipped.
+    """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines, unless they are
+    skipped.
 
-    `see` is called with each batch of a table of payments before it is spooled, and may change the batch's ids.
+    If given, `see` is called with each batch of payments before the batch is stored, and may change the payments' ids.
     """
     options = source.options
     checked, malformed, seen = CheckedBatches(options.noun, options.report_path.parent), Summary(), SeenIds()
@@ -171,7 +173,7 @@ async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None
 
 
 def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
-    """Raise ConfigError if two lines have the same id, since only one would be paid but both reported as paid."""
+    """Raise ConfigError if two lines have the same id. The ledger would pay one, but both would be reported as paid."""
     lines: dict[str, int] = {}
     for batch in batches:
         for event, line in zip(batch.events, batch.lines, strict=True):
@@ -184,27 +186,28 @@ def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
 
 
 class _PaymentIntake:
-    """Decides whether a table of payments is new, already paid or a version of another file, and registers its run."""
+    """Decides whether a payments file is new, already paid or a version of another, and records that in the ledger."""
 
     def __init__(self, source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
         options = self._options = source.options
         self._run_name = recorded_name(options.run)
         self._on_notice = on_notice
         self._client = client
-        # `_given` reads the file as this release does. `_source` is the reader for the chosen run, which may be an
-        # older release's.
+        # `_given` parses the file as the current release does. `_source` is the parser in use, which is an older
+        # release's if that release began to pay the file.
         self._given = self._source = source
         self._fingerprint = FileFingerprint()
-        # If this file is a re-saved copy, this describes the file that had the same payments first.
+        # If an earlier file had exactly the same payments in different bytes, this describes that file.
         self._original: OriginalFile | None = None
         self._version = FileVersion(source.name, source.content, source.lines, source.has_ids)
         self._marks = MinHashes()
         self._history: Sequence[FileRun] = ()
-        # Every pass over the file spools its batches here. The last spool is returned, and the others are closed.
+        # The batches from each pass over the file. `open` returns those of the last pass, and closes the others.
         self._checked: list[CheckedBatches] = []
         # The payments made by earlier versions of the file. This is set only while the lines are compared with them.
         self._earlier: EarlierPayments | None = None
-        # Maps a line's id to the id under which another file, or another parsing of this one, has paid the line.
+        # For lines that were already paid under a different id, this maps the line's own id to that id. The payment
+        # came from another file, or from a release that parsed this file differently.
         self._paid: dict[str, str] = {}
         self._use_register(source.content)
 
@@ -227,10 +230,10 @@ class _PaymentIntake:
                     checked.close()
 
     async def _try_open(self) -> PreparedFile | None:
-        """Choose a run for the file, and begin or resume it. Return None if the choice has to be made again.
+        """Begin or resume the run that pays the file. Return None if the caller has to try again.
 
-        That happens if an old release's run was adopted, the file turned out to be a copy, or another command was
-        first.
+        That is needed after taking over an old release's work, after finding that the file is a copy of a known one,
+        and after losing a race with another command.
         """
         self._history, self._paid = await self._register.runs(), {}
         found = choose_run(self._history, self._version, run_name=self._run_name)
@@ -250,13 +253,13 @@ class _PaymentIntake:
             await self._older.spend_ids(self._paid)
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
-                # An earlier version has paid another line since the user confirmed, so ask again.
+                # A paid line is missing from this version. It may have been paid after the user confirmed, so recheck.
                 self._check_answer(earlier, difference, Overlap())
         since = (earlier[0] if earlier else run).since if run.has_ids else 0
         return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
 
     async def _begin(self, choice: RunChoice) -> RunChoice | None:
-        """Compare the file with everything paid before, and record that its run begins. Return None to choose again."""
+        """Compare the file with earlier payments, and record that its run begins. Return None to be tried again."""
         try:
             difference = await self._compare(choice, is_final=False)
         except _MalformedError:
@@ -276,9 +279,10 @@ class _PaymentIntake:
         like = await self._register.runs_like([*self._marks, *self._older.marks()])
         run, other = choice.run, choose_run(like, self._version, run_name=self._run_name)
         if other.run.begun_at:
-            # Another command has begun this run since we read the register.
+            # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
             return None
-        # A similar file under another name has started these payments, or a different file has used this name.
+        # `like` has the runs of a recent file with similar payments. This file may be a renamed copy of it, unless this
+        # file already has earlier versions of its own.
         is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
         if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
             self._history = like
@@ -310,9 +314,9 @@ class _PaymentIntake:
     async def _begin_in_turn(
         self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
     ) -> RunChoice | None:
-        """Compare a file without ids with the files of the last few days, then begin its run.
+        """Compare a file that has no id column with the files of the last few days, then record that its run begins.
 
-        If another file begins in between, the comparison is repeated. overlap.py explains how files take turns.
+        If another file begins in the meantime, the comparison is repeated.
         """
         run, earlier = choice.run, choice.earlier
         since = earlier[-1].replaced_at if earlier else 0
@@ -339,7 +343,7 @@ class _PaymentIntake:
                 return RunChoice(begun, earlier)
 
     async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
-        """Raise ConfigError if the user has to confirm the payments, or if the options contradict the register."""
+        """Raise ConfigError if the user must first confirm the payments, or has misused --rest or --run."""
         if choice.earlier and overlap.paid:
             self._paid = overlap.paid
             difference = await self._compare(choice, is_final=False)
@@ -349,7 +353,7 @@ class _PaymentIntake:
             self._check_new(repeats=repeats)
 
     async def _notes(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
-        """Store the file's sketch, and return the (id, text) records to write together with the start of the run.
+        """Store the checksums of the file's payments, and return the (id, text) records to write when the run begins.
 
         `is_original` says that no other file is known to have the same payments.
         """
@@ -361,9 +365,10 @@ class _PaymentIntake:
         return notes
 
     def _takes_place_of(self, original: OriginalFile) -> bool:
-        """Treat this file as the `original` that had the same payments first, and return whether that was done.
+        """Treat this file as a copy of `original`, an earlier file with the same payments, so that it gets the same
+        ids.
 
-        A file whose own bytes have already begun a run is left alone, and keeps the ids of that run.
+        Return False without a change if, for instance, this very file was begun before and so has ids already.
         """
         known = {original.content, *(run.content for run in self._history)}
         if self._original or self._version.content in known or self._options.is_lenient:
@@ -374,10 +379,10 @@ class _PaymentIntake:
         return True
 
     def _check_new(self, *, repeats: bool) -> None:
-        """Raise ConfigError if --rest has nothing to continue, or if a run with the same payments may still be under
-        way.
+        """Raise ConfigError if the file must not be paid as a new one.
 
-        `repeats` says that some of the file's payments are also in a file of the last few days.
+        That is so if --rest was given, since a new file has nothing to continue. It is also so if the file `repeats`
+        payments of a recent file, and another command may still be paying those.
         """
         if self._options.rest and self._options.run:
             raise ConfigError(
@@ -404,7 +409,10 @@ class _PaymentIntake:
             )
 
     async def _compare(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
-        """Parse the file and return how it differs from earlier versions. Paid lines get the ids that paid them."""
+        """Parse the file and return how it differs from its earlier versions.
+
+        Each line that is already paid is given the id of that payment, so that sending it moves no money.
+        """
         self._source = await self._reading(choice)
         difference = await self._compare_versions(choice, is_final=is_final)
         if self._version.has_ids:

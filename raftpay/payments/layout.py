@@ -16,19 +16,20 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     The fields are the keys of a profile, and the command-line options of the same names.
     """
 
-    # Maps one of raftpay's columns to its name in the file, or its number from 1. A leading minus negates an amount.
+    # Maps a column that raftpay expects to the name or the number (from 1) of the file's column that supplies it. A
+    # minus before the name or number negates the amounts.
     map: dict[str, str | int] = {}
-    # Maps one of raftpay's columns to a value that applies to every line.
+    # Maps a column that raftpay expects to a constant value, which is used for every line.
     set: dict[str, str | int] = {}
-    # The mark before the decimals.
+    # The decimal separator of the amounts.
     decimal: Literal["", ".", ","] = ""
-    # The name of an encoding that Python knows.
+    # The file's character encoding, by a name that Python knows.
     encoding: str = ""
     # The sheet to read from a workbook.
     sheet: str = ""
-    # Declares that the file is whole, although its last line has no line break.
+    # If true, the file is accepted although its last line has no line break, which usually means that it was cut off.
     complete: bool = False
-    # Whether to ignore all unused columns. `ignore` names single columns to ignore.
+    # Whether to ignore every column that raftpay does not use. To ignore only some, list their names in `ignore`.
     ignore_columns: bool = False
     ignore: tuple[str, ...] = ()
     # What to do with the hidden rows of a workbook.
@@ -36,7 +37,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def meaning(self) -> str:
-        """The options that can make the same bytes mean different payments, encoded as text; "" if none is set."""
+        """A JSON text of the options that change which payments are read from a file, or "" if none of them is set."""
         options = (
             self.map,
             self.set,
@@ -48,7 +49,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.json.encode(options, order="sorted").decode() if any(options) else ""
 
     def check(self) -> None:
-        """Raise ConfigError for an unknown encoding, or for options that contain bytes that are not text."""
+        """Raise ConfigError if the encoding is unknown, or if an option contains bytes that are not valid text."""
         try:
             assert self.meaning is not None
         except UnicodeError as error:

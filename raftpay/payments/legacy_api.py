@@ -1,8 +1,8 @@
-"""Keeps the Python API for paying files that release a4edf80 documented as `raftpay.ops.pay`.
+"""Provides the Python API for paying files that raftpay's first release (a4edf80) documented as `raftpay.ops.pay`.
 
-New programs should use `raftpay.payments`. The defaults here differ from it: malformed lines are reported while the
-other lines are paid, a line's id may be empty, and any currency code is accepted. If a file is submitted again, it is
-counted again, and its new lines are paid without asking.
+New programs should use `raftpay.payments`. This module is more lenient by default: malformed lines are reported while
+the other lines are paid, a line's id may be empty, and any currency code is accepted. If a file is submitted again, the
+summary counts all its lines again, and its new lines are paid without asking.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +28,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class PayOptions:
-    """Holds the options for paying a file. Fields without a comment work as in `raftpay.payments.PayOptions`."""
+    """The options for paying a file. Fields without a comment work as in `raftpay.payments.PayOptions`."""
 
     path: Path
     addresses: Sequence[str] = ()

@@ -9,7 +9,7 @@ from raftpay.ledger import Account, Transfer
 
 
 class Rejection(NamedTuple):
-    """A line that did not take effect, and the reason."""
+    """A line of a file that was rejected by the parser or the ledger, together with the reason."""
 
     line: int
     id: str
@@ -35,7 +35,7 @@ class LineBatch:
     rejections: list[Rejection] = field(default_factory=list)
     # How many bytes of the file have been read up to the end of this batch.
     position: int = 0
-    # When a worker first got the batch, by the event loop's clock. None until then, and if it has no events.
+    # The event loop's time at which a worker first received this batch, or None if no worker has.
     given_at: float | None = None
     # Set if the batch was sent and never answered, so that some or all of it may be in the ledger.
     may_have_happened: bool = False

@@ -2,12 +2,13 @@
 
 | release | what it did differently |
 | --- | --- |
-| a4edf80 | kept no register, and derived ids from the content of the lines (`LegacyIds`) |
-| up to 0.2.0 | read one dialect of CSV, and so took ="101" literally as the id (`LineSource.legacy_reading`) |
-| up to 0.3.0 | recorded no sketch, and recognised a copy only by its `MinHashes` |
+| a4edf80, the first | recorded no files in the ledger, and derived ids from the content of the lines (`LegacyIds`) |
+| up to 0.2.0 | read only one dialect of CSV, and took ="101" literally as an id (`LineSource.legacy_reading`) |
+| up to 0.3.0 | stored no checksum of each payment (`Sketch`), and recognised a copy only by its `MinHashes` |
 
-Only the ids of its payments show what a4edf80 did. If it began a file, the run is *adopted*: it is recorded in the
-register and sends the very same ids, so no line is paid twice even if a request of the old command is still in flight.
+To find what a4edf80 has paid, its ids are computed and looked up. If some exist, its work is *adopted*: the file is
+recorded in the ledger and sent with those same ids. So no line is paid twice, even if an old request is still in
+flight.
 """
 
 import shlex
@@ -39,7 +40,7 @@ from raftpay.payments.spool import CheckedBatches
 from raftpay.payments.submitter import id_probe, is_same_payment
 from raftpay.payments.versions import SHOWN_MAX, MinHashes, RunChoice, VersionDifference, describe_payment
 
-# A function that reads the file's batches from the start. A line without an id has an empty or a generated one.
+# A function that reads the file's batches from the start. Lines that have no id in the file get "" or a generated id.
 ReadBatches = Callable[[], Iterable[LineBatch]]
 
 _KEY_DIGITS: Final = 8
@@ -54,10 +55,10 @@ class _Line(NamedTuple):
 
 @dataclass(slots=True)
 class LegacyProgress:
-    """How far release a4edf80 got with a file, when it derived the ids from the run name or file name `name`."""
+    """What raftpay's first release (a4edf80) has paid of a file. It derived the payments' ids from `name`."""
 
     name: str
-    # The numbers of lines that were paid, refused, and never sent.
+    # How many lines were paid, how many were refused, and how many were never sent.
     paid: int = 0
     refused: int = 0
     unsent: int = 0
@@ -66,7 +67,7 @@ class LegacyProgress:
     has_pending: bool = False
     # Whether a line was sent although an earlier line was not.
     has_gap: bool = False
-    # Whether only a part of some batch was sent.
+    # Whether some batch has both sent and unsent lines.
     has_split_batch: bool = False
     # Messages for the user about the first unsent lines.
     shown: list[str] = field(default_factory=list)
@@ -80,7 +81,7 @@ class LegacyProgress:
 
 
 def key_of(name: str) -> str:
-    """Return a short hash of a name, because the register's record of a run has no space for a long one."""
+    """Return a short hash of a name. The ledger's record of a file stores it, because the name itself may not fit."""
     return digest(name)[:_KEY_DIGITS]
 
 
@@ -89,22 +90,21 @@ class LegacyAdoption:
 
     def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
         self._options, self._client, self._register = source.options, client, register
-        # Release a4edf80 allowed empty fields in an id column, so even a file with ids may have derived ones.
         self._has_ids, self._line_count = source.has_ids, source.lines
         name = source.options.run_name.encode(errors="backslashreplace").decode()
-        # Try both Unicode forms of the name, because a Mac writes an umlaut as two characters.
+        # The old ids depend on the name's exact characters. Try both Unicode forms, since macOS splits up accents.
         self._names = list(
             dict.fromkeys([name, unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name)])
         )
 
     def is_own(self, run: FileRun) -> bool:
-        """Return whether the run continues an old release's work under this command's run name or file name."""
+        """Return whether `run` continues payments that release a4edf80 began under this command's file or run name."""
         return run.adopted in map(key_of, self._names)
 
     def name_of(self, run: FileRun) -> str | None:
-        """Return the name from which an adopted run derives its ids, or None for any other run.
+        """Return the name from which release a4edf80 derived the ids that `run` uses, or None if it uses no such ids.
 
-        Raises ConfigError if none of the known names matches the recorded hash.
+        The run stores only a hash of the name. Raises ConfigError if none of the known names matches that hash.
         """
         if not run.adopted:
             return None
@@ -130,13 +130,16 @@ class LegacyAdoption:
         return LegacyProgress(self._names[0]) if self._options.is_lenient else None
 
     def was_interrupted(self, progress: LegacyProgress) -> bool:
-        """Return whether interrupting this same command could have left this pattern of sent and unsent lines."""
+        """Return whether the unsent lines are explained by an interruption of the old command.
+
+        An interruption never splits a batch. With a single worker, it also leaves unsent lines only at the end.
+        """
         return not progress.has_split_batch and (self._options.workers > 1 or not progress.has_gap)
 
     async def check(self, progress: LegacyProgress, run: FileRun) -> None:
-        """Raise ConfigError if the user has to confirm that this is the file that the old release began.
+        """Raise ConfigError if the user has to confirm that this is the file that release a4edf80 began to pay.
 
-        Next month's file may share lines with that file, and continuing the old run would leave those lines unpaid.
+        It could be next month's file, with some equal lines. Those lines would wrongly count as paid.
         """
         answer = f"{progress.unsent}-{run.content[:4]}"
         if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(progress):
@@ -155,11 +158,12 @@ class LegacyAdoption:
         raise ConfigError("\n".join(parts))
 
     async def adopt(self, progress: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
-        """Register a new run as the continuation of the old release's work. Another command may register one first."""
+        """Record that `run` continues the work of release a4edf80, unless another command records a run first."""
         run = replace(run, base=run.number, adopted=key_of(progress.name))
         await self._register.record_ids(run, (line.id for line in self._lines(read, progress.name)))
         begun = await self._register.begin(run)
-        # A file with its own ids is never marked as done here: only sending it shows whether an id paid something else.
+        # If every line was already sent, record that too. A file with an id column has to be sent again instead,
+        # because only the ledger's answers show whether its ids were used for different payments.
         if begun is not None and progress.paid and not (progress.unsent or self._has_ids):
             has_refused = progress.refused > 0 or any(batch.rejections for batch in read())
             with before_payments():
@@ -188,7 +192,7 @@ class LegacyAdoption:
         return progress
 
     async def _unused(self, ids: list[str]) -> set[str]:
-        """Return the `ids` that the ledger has never seen, as opposed to those that it has refused."""
+        """Return those `ids` that the ledger has never seen. An id that it has refused does not count as unused."""
         if not ids:
             return set()
         with before_payments():
@@ -212,9 +216,9 @@ class LegacyAdoption:
 
 
 class OlderReleases:
-    """Answers intake.py's questions about what older releases have done with one file.
+    """Finds out what older releases of raftpay have paid of one file, and how they parsed it.
 
-    `given` reads the file as this release does, and `form` parses its lines without assigning them to a run.
+    `given` reads the file as the current release does. `form` turns its lines into transfers, for comparison only.
     """
 
     def __init__(
@@ -228,41 +232,40 @@ class OlderReleases:
         self._given, self._form, self._options = given, form, given.options
         self._client, self._register, self._on_notice = client, register, on_notice
         self._adoption = LegacyAdoption(given, client, register)
-        # Set if some of the file's lines are in the ledger, under their own ids, as releases up to 0.2.0 parsed them.
+        # Set if a line of the file is in the ledger with the id and content that releases up to 0.2.0 parsed from it.
         self._was_paid_as_before = False
         # An extra sentence for the confirmation message, set if release a4edf80 may have begun this file.
         self.hint = ""
 
     async def is_known_by_min_hashes(self, run: FileRun) -> bool:
-        """Return whether sharing a min-hash with `run` is enough to treat this file as a version of that run's file.
+        """Return whether this file counts as a version of the file of `run` merely because they share a payment's hash.
 
-        That is so if no exact comparison is possible: the run's unpaid lines are unknown, or it parsed the file
-        differently.
+        That rough test decides if the files cannot be compared exactly: an older release began `run`, and either did
+        not record its unpaid lines or parsed the file differently.
         """
         if run.adopted or not (run.sketch or run.done_at):
             return True
         return self._given.is_read_differently and not await self._register.reads_dialects(run)
 
     async def reading(self, choice: RunChoice) -> LineSource:
-        """Return the reader for the chosen run. A file that an older release began is parsed as it was then."""
+        """Return the parser to use for the file. If an older release began to pay the file, that release's is used."""
         given, before = self._given, self._given.legacy_reading()
         if before is None:
             return given
         if choice.run.begun_at:
             return given if await self._register.reads_dialects(choice.run) else before
         if choice.earlier and not given.has_ids and not await self._register.reads_dialects(choice.earlier[-1]):
-            # Read the whole file to learn whether the old parser reads it differently. If so, the old parser must be
-            # used, or every line of a corrected version would seem altered.
+            # An old release began the previous version. Read this one to the end to learn whether the two parsers
+            # disagree on it. If they do, use the old parser, or unchanged lines would seem to have been edited.
             deque(given.read(self._form), maxlen=0)
             return before if given.is_read_differently else given
         return before if self._was_paid_as_before else given
 
     async def paid_ids(self, source: LineSource) -> dict[str, str]:
-        """Map the id of each line of `source` to its id under the other parser, old or new, if that id has paid the
-        line.
+        """Return {id in `source`: paid id} for the lines that were paid under the id that the other parser reads.
 
-        A file may have lines that were paid before an upgrade, and others that were paid after it. Call this after
-        `source` has been read.
+        The current parser and that of release 0.2.0 can read different ids from a line. A file may have been paid
+        partly with each, before and after an upgrade. Call this after `source` has been read.
         """
         given, before = self._given, self._given.legacy_reading()
         if not (before and given.has_ids and (given.is_read_differently or source is not given)):
@@ -290,31 +293,37 @@ class OlderReleases:
                     yield then, now
 
     async def spend_ids(self, ids: Iterable[str]) -> None:
-        """Use up the ids of lines that other files have paid, or release ca7468e would pay with them on a rerun."""
+        """Make the ledger refuse these ids from now on. They belong to lines that other files have already paid.
+
+        Otherwise the old release ca7468e would pay those lines again if it were given this file.
+        """
         await self._register.record((each, "paid by another file") for each in ids)
 
     def marks(self) -> MinHashes:
-        """Return the min-hashes that older releases would have recorded; empty if the file parses the same today."""
+        """Return the smallest hashes of the payments as older releases parsed them, or none if today's are equal."""
         marks = MinHashes()
         for batch in self._read_leniently() if self._given.is_read_differently else ():
             marks.see(contents_of(cast("list[Transfer]", batch.events)))
         return marks
 
     def make_id(self, run: FileRun) -> MakeId | None:
-        """Return the id generator for a run that continues release a4edf80, or else None. Raises ConfigError."""
+        """Return release a4edf80's id generator if `run` continues that release's work, or else None.
+
+        Raises ConfigError if the name from which the ids derive is not known.
+        """
         name = self._adoption.name_of(run)
         return None if name is None else LegacyIds(name, self._given.lines).id_of
 
     async def adopts(
         self, choice: RunChoice, difference: VersionDifference, checked: CheckedBatches | None, marks: MinHashes
     ) -> bool:
-        """If release a4edf80 began the file, register the run as its continuation and return True.
+        """If release a4edf80 began to pay the file, record that the chosen run continues that work, and return True.
 
-        Raises ConfigError if the user has to confirm that. `checked` is None if malformed lines stop the file.
+        Raises ConfigError if the user must confirm that first. `checked` is None if malformed lines were found.
         """
         has_ids, is_lenient = self._given.has_ids, self._options.is_lenient
-        # A well-formed file with all its ids needs no adoption. But a4edf80 paid lines with an empty id, and filling
-        # one in would pay that line again.
+        # Release a4edf80 generated ids only for lines without one, so skip the search if every line has an id. An empty
+        # id counts as malformed today, but that release may have paid the line.
         if not (has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient):
             return False
         read: ReadBatches = self._read_leniently
@@ -325,27 +334,27 @@ class OlderReleases:
             return False
         if difference.paid and not has_ids:
             if not all(run.adopted for run in choice.earlier):
-                # Some lines were paid under the register's ids, so adopting the old release's ids would pay them again.
+                # The current ids have already paid some lines, and switching to the old ids would pay those again.
                 if progress.paid and not any(map(self._adoption.is_own, choice.earlier)):
                     option = shlex.join(["--run", progress.name])
                     self.hint = f"{progress.sentence}. If that was this file: {option} pays only what it left."
                 return False
             if progress.paid <= difference.paid and not is_lenient:
-                # The register already knows these payments, and comparing versions also shows altered lines.
+                # The recorded versions cover all these payments, and comparing with them also reveals edited lines.
                 return False
         await self._adoption.check(progress, choice.run)
         if not has_ids:
-            # This lookup is made for its side effect: the min-hashes that it misses are recorded when the run begins.
+            # The result is not needed. The call notes which hashes in `marks` are new, so that they get recorded.
             await self._register.runs_like(marks)
         await self._adopt(progress, choice.run, read)
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
-        """Adopt a second run if release a4edf80 also began these bytes under this name, and return whether that was
-        done.
+        """If release a4edf80 also began this file under its present name, record a second run for that, and return
+        True.
 
-        To that release, the same bytes under two names were two files. `number` is the next run number in the file's
-        history.
+        That release treated the same bytes under two names as two separate files. `run` is the run that was recorded
+        under the other name, and `number` is the number for the second run.
         """
         is_lenient = self._options.is_lenient
         if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
@@ -363,6 +372,6 @@ class OlderReleases:
             self._on_notice(f"{progress.sentence}. They are not paid again")
 
     def _read_leniently(self) -> Iterator[LineBatch]:
-        """Read the file's lines as release a4edf80 would have sent them, leaving generated ids empty."""
+        """Read the file's batches as release a4edf80 parsed them. A line that has no id gets the id ""."""
         form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
         return (self._given.legacy_reading() or self._given).batches(form)

@@ -45,15 +45,15 @@ class PayOptions:
     deadline_s: float = DEADLINE_DEFAULT_S
     # How long to keep retrying while the cluster gives no answer at all.
     patience_s: float = PATIENCE_DEFAULT_S
-    # A name that declares the payments to be new, although the file or its name is known; "" for none.
+    # A name of your choice that marks the payments as new, even if the file or its name was paid before; "" for none.
     run: str = ""
-    # The confirmation code with which only the unpaid lines of a changed file are paid; "" for none.
+    # To pay only the unpaid lines of a changed file, give the confirmation code from the error message; "" for none.
     rest: str = ""
     # Whether to try refused payments again.
     is_retry: bool = False
     # Where rejected lines are written. None means NAME.rejected.csv next to NAME.csv.
     report: Path | None = None
-    # Currency codes outside ISO 4217 that are not typos. Their amounts are whole numbers.
+    # Currency codes to accept although they are not in ISO 4217. Their amounts are whole numbers.
     own_currencies: Collection[str] = ()
     # Whether to send the other lines even if some are malformed.
     skips_malformed: bool = False
@@ -61,16 +61,16 @@ class PayOptions:
     may_ignore_columns: bool = False
     # The certificate for the cluster, as for `raftpay.Client`.
     certificate: Path | None = None
-    # The number of decimals of your own currencies, such as {"BTC": 8}. A run adds those that the ledger has recorded,
-    # and refuses a contradiction.
+    # The number of decimals of your own currencies, such as {"BTC": 8}. The decimals recorded in the ledger are added
+    # when the file is paid. If they contradict these, the file is refused.
     exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
-    # Set if `run` was given as "". This serves programs written for release a4edf80.
+    # Set if "" was given on purpose as the name in `run`, which the first release (a4edf80) allowed.
     is_run_empty: bool = False
     # Whether to read the file as `raftpay.payments.legacy_api` does, for programs written for release a4edf80.
     is_lenient: bool = False
-    # What cannot be detected from a table itself, such as which column is which.
+    # Instructions for reading a CSV file or workbook where detection is not enough, such as which column is which.
     layout: Layout = field(default_factory=Layout, hash=False)
-    # The clock by which `check_file` judges dates, or None for this machine's. A run always asks the ledger.
+    # The clock against which `check_file` checks dates, or None for this machine's. Paying uses the ledger's clock.
     clock: LedgerClock | None = None
 
     @property
@@ -86,9 +86,10 @@ class PayOptions:
         )
 
     def with_units(self, recorded: Units) -> Self:
-        """Return the options with the ledger's `recorded` currency decimals added. Raises ConfigError if they conflict.
+        """Return the options with the currency decimals `recorded` in the ledger added. Raises ConfigError on a
+        conflict.
 
-        In lenient mode nothing is added, because old programs count undeclared currencies in minor units.
+        With `is_lenient` nothing is added: old programs give amounts in minor units unless they declare the decimals.
         """
         check_agree({**dict.fromkeys(self.own_currencies, 0), **self.exponents}, recorded)
         return self if self.is_lenient else replace(self, exponents={**self.exponents, **recorded})
@@ -117,5 +118,5 @@ class PayOptions:
 
 
 def machine_clock() -> LedgerClock:
-    """Return this machine's time and zone, to check a file while no node answers. Nothing is paid by this clock."""
+    """Return this machine's time and zone, to validate a file while no node answers. Paying never relies on it."""
     return LedgerClock(time.time_ns(), time.localtime().tm_gmtoff // 60)

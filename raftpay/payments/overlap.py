@@ -1,21 +1,21 @@
-"""Finds the lines of a file without ids that other files of the last few days have already paid. intake.py calls this.
+"""Finds the lines of a file that other files of the last few days have already paid. It serves files without ids.
 
-A line matches a payment with the same payer, payee and amount, and each payment covers one line. Some matches are
-chance. Another file is *related* to this one, and the user is asked, if:
+A line *matches* a payment that has the same payer, payee and amount. Each payment can match only one line. Some matches
+are coincidences, so another file counts as *related*, and the user is asked, only in these cases:
 
-1. more than half of either file matches (a quarter, if that is over ten lines), or of this file with all others; or
-2. more than a few matches also agree in their reference, or in having none; or
-3. one match agrees in a distinctive reference: one that has a digit, or that no other line has.
+1. More than half of either file matches, or more than a quarter if that is over ten lines. It is also enough if all
+   other files together match more than half of this one.
+2. More than a few matches also have the same reference, or have no reference on either side.
+3. One match has the same distinctive reference: one that contains a digit, or that no other line has.
 
-But two files are not related if their names have different dates, and the matching lines of each file have its date in
-their references. That is how a script pays the same wages every day. This exception does not apply if the other file
-was interrupted, because a job that is rerun after midnight writes the same payments with a new date.
+There is one exception, for scripts that pay the same wages every day. Two files are not related if their names contain
+different dates, and the references of the matching lines contain the date of their own file. The exception does not
+apply if the other file was interrupted: a job that is rerun after midnight writes the same payments with a new date.
 
-Sketches (fingerprints.py) select the related files. The ledger then says exactly what those have paid.
+The related files are found by checksums of their payments (fingerprints.py). Their payments are then looked up exactly.
 
-Two overlapping files must not begin at once, each unaware of the other. So a run takes the day's next *turn*, a
-numbered record, atomically with its start. If another run has taken that turn, it reads the new records and compares
-again.
+Two overlapping files must not begin at once, each unaware of the other. So a file claims the day's next *turn*, a
+numbered record in the ledger, atomically with its start. If that turn is already taken, the comparison is repeated.
 """
 
 import asyncio
@@ -93,14 +93,14 @@ _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
 class RecentFile(NamedTuple):
     """A file that was run in the last few days."""
 
-    # The run of the file's latest version, as it was when it began.
+    # The ledger's record of paying the file's latest version. It may lack the progress made since the start.
     run: FileRun
-    # The sketch of the file's lines or, if the run recorded none, of what it has paid.
+    # Checksums of the file's lines. If an older release recorded none, they cover only the lines that were paid.
     sketch: Sketch
 
 
 async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: float) -> list[TransferRecord | None]:
-    """Return the payment made under each id, or None, following a refused id to the retry that paid it."""
+    """Return the payment made under each id, or None. For a refused id, return the payment made by its retry."""
     with before_payments():
         found = list(await client.lookup_transfers(ids))
         places = [place for place, record in enumerate(found) if record is None or hold_status(record) == "expired"]
@@ -114,9 +114,9 @@ async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: f
 
 
 class RecentFiles:
-    """Loads the files that were run in the last few days, with their sketches, from the register in the ledger.
+    """Loads from the ledger the files that were paid in the last few days, with the checksums of their payments.
 
-    `since` is a ledger time that extends the period further back, if it is earlier.
+    If the ledger time `since` lies before those days, the files are loaded from that time on.
     """
 
     def __init__(self, client: AsyncClient, register: FileRegister, *, deadline_s: float, since: int = 0) -> None:
@@ -126,15 +126,15 @@ class RecentFiles:
         self._today = register.today
         first = (self._today - RECENT_DAYS + 1) * DAY_NS
         self._unread_from = min(first, since or first)
-        # For each day, the number of the last turn that a run has taken.
+        # The highest turn number of each day. Every file without ids takes the next number when its payment begins.
         self._turns = defaultdict[int, int](int)
 
     @property
     def turn(self) -> list[tuple[str, str]]:
-        """The records that claim the next turn, so that `FileRegister.begin` fails if another file has begun since
-        `read`.
+        """The (id, text) records with the next turn numbers, to be written when this file's payment begins.
 
-        Yesterday's turn is claimed too, in case another command started before midnight.
+        If another file has begun since `read`, it has taken these ids, and `FileRegister.begin` fails. There is a
+        record for yesterday as well as for today, in case the other command started before midnight.
         """
         return [(f"like:{day}:{self._turns[day] + 1:024}", "") for day in (self._today - 1, self._today)]
 
@@ -149,7 +149,10 @@ class RecentFiles:
                 self.files[run.family] = RecentFile(run, sketch)
 
     async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
-        """Read the new register records. Return the runs that began or ended, and the pieces of sketches by digest."""
+        """Read the records about files that were written to the ledger since the last call.
+
+        Return the runs that began or ended, and a map from each new sketch's digest to the pieces of its text.
+        """
         begun, ended, sketches = dict[tuple[str, int], FileRun](), set[tuple[str, int]](), dict[tuple[str, int], str]()
         parts = defaultdict[str, list[str]](list)
         query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
@@ -175,9 +178,9 @@ class RecentFiles:
         return runs, parts
 
     async def sketch_of(self, run: FileRun) -> Sketch:
-        """Return a run's sketch. For a run of an older release, which recorded none, build it from the run's payments.
+        """Return the checksums of a run's payments. Older releases stored none, so they are then computed by lookups.
 
-        A sketch built that way is stored in the register if the run is done.
+        Checksums computed that way are stored in the ledger if the run's file is fully paid.
         """
         if sketch := await self.register.sketch(run):
             return sketch
@@ -189,7 +192,7 @@ class RecentFiles:
         return sketch
 
     async def versions(self, run: FileRun) -> list[FileRun]:
-        """Return the current state of the runs for all versions of this run's file, oldest first."""
+        """Return the runs of all versions of this run's file, oldest first, freshly read from the ledger."""
         return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
 
     async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
@@ -200,8 +203,9 @@ class RecentFiles:
                 yield [record for record in found if record and hold_status(record) not in ("expired", "voided")]
 
 
-# This is "a few" matches in rules 1 and 2 of the module docstring. Rule 2 raises it to one line in a hundred for long
-# files, and lowers it to a third of the lines for short ones.
+# Two files count as related if more than this many of their payments agree even in the reference. Long files need one
+# line in a hundred, and short ones only a third of their lines. If the references differ, over twice this many are
+# needed.
 _FEW: Final = 5
 _TABLES: Final = """
     CREATE TABLE payment (id UNIQUE, parties, amount, reference, text, file, is_copied, line, differs);
@@ -224,13 +228,13 @@ class Overlap:
 
     # The latest run of each file that shares payments with this one.
     related: list[FileRun] = field(default_factory=list)
-    # Maps the id that a line would get to the id with which another file has paid it.
+    # For each line that another file has paid, this maps the line's own id to the id of that payment.
     paid: dict[str, str] = field(default_factory=dict)
     # The number of lines that are not paid.
     left: int = 0
-    # How many of the unpaid lines look like an edited form of a payment that no line matches.
+    # How many unpaid lines resemble a payment of another file, and so may be that payment after an edit.
     altered: int = 0
-    # Messages for the user about altered and paid lines. `shown_left` has those about the other unpaid lines.
+    # Messages for the user. `shown` describes the paid and the edited lines, and `shown_left` the other unpaid lines.
     shown: list[str] = field(default_factory=list)
     shown_left: list[str] = field(default_factory=list)
 
@@ -241,7 +245,7 @@ class Overlap:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the user must confirm the file, which is not needed if it only repeats refused payments."""
+        """Whether the user must confirm the file. That is not needed if all the payments it shares were refused."""
         return bool(self.paid or self.altered) or any(not (run.through_at or run.replaced_at) for run in self.related)
 
 
@@ -251,7 +255,7 @@ class _Related(NamedTuple):
     file: RecentFile
     # Whether the current file contains at least half of that file's payments.
     is_copied: bool
-    # False if only one distinctive reference links the files (rule 3), which a checksum may match by chance.
+    # False if the only evidence is an equal checksum of a distinctive reference, which could be a collision.
     is_certain: bool
 
 
@@ -269,7 +273,7 @@ def _values(payment: Transfer | TransferRecord) -> tuple[str, str, str]:
 class OverlapSearch:
     """Compares one file with the files of the last few days, to find the lines that they have already paid.
 
-    `checked` has the file's lines, with the ids of the chosen run or the ids with which earlier versions paid them.
+    `checked` has the file's lines. Those that an earlier version of the file has paid carry the ids of those payments.
     """
 
     def __init__(self, recent: RecentFiles, checked: CheckedBatches, choice: RunChoice, options: PayOptions) -> None:
@@ -278,8 +282,8 @@ class OverlapSearch:
         self._own_prefix = f"{choice.run.prefix}:"
         # The checksums of payer, payee and amount that occur both in this file and in another.
         self._shared = set[int]()
-        # Counts, by checksum, the unpaid lines that the previous version had too. They were compared then, and are
-        # skipped now.
+        # The unpaid lines that were also in the file's previous version, counted by checksum. They are skipped, because
+        # they were compared with other files when that version began.
         self._known = Counter[int]()
 
     async def overlap(self) -> Overlap:
@@ -304,10 +308,10 @@ class OverlapSearch:
         return overlap
 
     async def take_over(self, runs: Sequence[FileRun]) -> None:
-        """Use up the ids that these runs have not paid with, so that no late request or retry can pay a line again.
+        """Use up the unpaid ids of these other files, so that a late request or a retry cannot pay a shared line again.
 
-        If such a file is run again, it is compared anew. A file with its own ids is not, so it loses only the ids of
-        the shared lines.
+        A file without an id column loses all its unpaid ids, and gets new ones if it is run again. A file with an id
+        column cannot get new ids, so it loses only those of the lines that it shares with this file.
         """
         recent, submitter = self._recent, PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
@@ -331,8 +335,8 @@ class OverlapSearch:
 
     async def _is_for_another_day(self, other: RecentFile) -> bool:
         own_dates, their_dates = dates_in(self._run.file), dates_in(other.run.file)
-        # If another file has taken over this file's unpaid lines, it pays them whatever their dates, so make no
-        # exception.
+        # Files are for different days only if their names contain different dates. Even then they are not, if another
+        # file has taken over this file's unpaid lines.
         if not own_dates or not their_dates or own_dates & their_dates or (self._last and self._last.replaced_at):
             return False
         shared = self._checked.sketch.shared_with([other.sketch])
@@ -344,7 +348,7 @@ class OverlapSearch:
         if not (versions[-1].through_at or versions[-1].done_at):
             return False
         tags = set(self._checked.sketch.count(shared)[1])
-        # The ledger cannot show the lines that the other file has yet to pay, but its sketch shows if any equal ours.
+        # The other file still has unpaid lines, which cannot be looked up. Its checksums show if one equals ours.
         if not versions[-1].done_at and not tags.isdisjoint(other.sketch.count(shared)[1]):
             return False
         async for payments in self._recent.payments(versions):
@@ -379,7 +383,7 @@ class OverlapSearch:
         return sorted(related, key=lambda each: each.file.run.begun_at)
 
     async def _new_lines(self) -> Sketch:
-        """Return a sketch of the lines that no earlier version of this file has paid or contained."""
+        """Return the checksums of the lines that no earlier version of this file has paid or contained."""
         if self._last is None:
             return self._checked.sketch
         if not self._last.replaced_at and (before := await self._recent.register.sketch(self._last)):
@@ -394,7 +398,7 @@ class OverlapSearch:
         return sketch
 
     async def _distinctive(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
-        """Return the (key, tag) `pairs` whose reference is distinctive: it has a digit, or no other line has it."""
+        """Return those checksum `pairs` whose line has a reference that contains a digit or is unique in the file."""
         tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
         async for _, payment, key, tag in self._lines():
             if tag in tags and (reference := normal_reference(payment.reference)):
@@ -433,7 +437,10 @@ class OverlapSearch:
         return versions[-1]
 
     async def _match(self, base: sqlite3.Connection, overlap: Overlap, *, differs: bool) -> None:
-        """Pair unpaid lines with payments by payer, payee, amount and, unless `differs` is set, reference."""
+        """Match unpaid lines with other files' payments that have the same payer, payee and amount.
+
+        The references must be equal too, unless `differs` is set.
+        """
         query = _MATCH.format("" if differs else "AND reference = ?3")
         async for number, payment, key, _ in self._open_lines():
             is_open = key in self._shared and payment.id not in overlap.paid
@@ -443,9 +450,9 @@ class OverlapSearch:
                 overlap.paid[payment.id] = row[1]
 
     async def _describe(self, base: sqlite3.Connection, overlap: Overlap, unaltered: set[int]) -> None:
-        """Count the unpaid and the altered lines, and fill in the overlap's messages for the user.
+        """Count the unpaid lines and those that look like edited payments, and write the messages for the user.
 
-        `unaltered` has the checksums that a related file has too; such lines never count as altered.
+        A line never counts as edited if its checksum is in `unaltered`, which means that a related file has it too.
         """
         async for number, payment, key, _ in self._open_lines():
             if payment.id in overlap.paid:
@@ -466,7 +473,7 @@ class OverlapSearch:
             overlap.shown.append(f"and {len(overlap.paid) - SHOWN_MAX:,} more; {self._write(base.execute(query))}")
 
     def _write(self, rows: sqlite3.Cursor) -> str:
-        """List all lines that other files have paid in a CSV file, so none is skipped silently. Return a note."""
+        """Write the lines that other files have paid to a CSV file, and return a phrase that tells the user where."""
         report = self._options.report_path
         path = report.with_name(f"{report.stem.removesuffix('.rejected')}.paid-before.csv")
         try:

@@ -1,11 +1,11 @@
-"""The register: records in the ledger itself that say which file was paid when, written before the first payment.
+"""The register: records in the ledger that say which payment files were begun and paid, and when.
 
-Whoever runs a file, on any machine, learns here whether it is new, started, paid, or another version of a paid file.
-The records share the fate of the payments: a restored ledger has lost both, and a test cluster has neither.
+From these records, a command on any machine learns whether a file is new, begun, paid, or a version of a paid file.
+Being in the ledger, they always agree with it: a ledger restored from a backup has lost the records with the payments.
 
-A record is a transfer of amount 0 between two reserved accounts, with its value in the reference; `raftpay history
-raftpay:files` lists them. A *run* pays one version of a file. The runs of one file are its *history*, which is named by
-the digest of the first version:
+A record is a transfer of amount 0 between two reserved accounts. Its id is the key and its reference is the value.
+`raftpay history raftpay:files` lists them. A *run* pays one version of a file, and a file's runs form its *history*.
+Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first version, and N is a run's number:
 
     file:CONTENT, name:NAME     -> HISTORY      the history that a file belongs to, by its bytes or else by its name
     run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED or :+LISTED] BASE NAME/FILE, see FileRun
@@ -15,18 +15,17 @@ the digest of the first version:
     ids:CONTENT:ADOPTED:1, 2 …  -> ID ID …      the ids of a run that is adopted or listed, see FileRun
     like:DAY:PAYMENT            -> HISTORY      a payment by which an edited copy is recognised, see MinHashes
     file:PAYMENTS:same          -> CONTENT LINES JUMPS   the first file with exactly these payments, see OriginalFile
-    ids:CONTENT:at:PAYMENTS:1 … -> N LINE …     the lines on which that file has them, if not 2, 3, 4 …
+    ids:CONTENT:at:PAYMENTS:1 … -> N LINE …     the line numbers of that file's payments, if not 2, 3, 4 …
     file:HISTORY:N:dialects                     that run reads all CSV dialects; without this, it reads as 0.2.0 did
-    file:HISTORY:N:sketch       -> SKETCH       the digest of that run's sketch, see fingerprints.py
-    ids:SKETCH:sketch:1, 2 …    -> BASE64       the sketch itself
+    file:HISTORY:N:sketch       -> SKETCH       the digest of the checksums of that run's payments, see Sketch
+    ids:SKETCH:sketch:1, 2 …    -> BASE64       those checksums
     file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
-    like:DAY:TURN                               one record for each run without ids, see overlap.py
+    like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
 
-Nodes keep limited tokens from using ids with these prefixes (server/account_scope.py), so new kinds of record reuse
-them.
+A new kind of record must reuse one of these prefixes, since nodes protect only those (server/account_scope.py).
 
-A ledger accepts an id only once. So if two commands start different versions at the same time, one comes second and
-notices.
+The ledger accepts an id only once. So if two commands begin different versions at the same time, the second one fails
+to write its record and notices the first.
 """
 
 import unicodedata
@@ -47,22 +46,22 @@ from raftpay.times import utc_text
 FILES: Final = internal_accounts.FILES_ACCOUNT
 RUNS: Final = internal_accounts.RUNS_ACCOUNT
 CURRENCY: Final = internal_accounts.NO_CURRENCY
-# The run name and the file name are limited, so that a run's whole record fits into one transfer's reference.
+# The length limits of the --run name and the file name, which are stored together in one transfer's reference.
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40
-# One request looks up this many runs of a file, or this many records of a list.
+# One request looks up this many runs of a file, or this many parts of a list that is stored in several records.
 _RUNS_PER_REQUEST: Final = 200
 # One request looks up this many payments, or writes this many records.
 ITEMS_PER_REQUEST: Final = 2000
 DAY_NS: Final = 24 * 3600 * 10**9
-# A file is compared with the files of this many days, including today. Next week's wages then count as new payments.
+# A file is compared for duplicates with the files of this many days, including today. This is less than a week, so that
+# weekly wages count as new payments.
 RECENT_DAYS: Final = 6
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _RUN: Final = "run:"
 _RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
-# The user is warned because the ledger cannot know what was done elsewhere on the strength of a payment that it has
-# lost.
+# The advice for the user after the ledger has lost payments, which may already have been paid out by other systems.
 DATA_LOSS_ADVICE: Final = (
     "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
     "again is booked once, but do not pay out again what was already paid out"
@@ -71,18 +70,18 @@ DATA_LOSS_ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class FileRun:
-    """The register's entry for paying one version of a file. Running the same file again resumes the same run."""
+    """The ledger's record of paying one version of a file, called a run. Paying the same file again resumes its run."""
 
-    # Identifies the file across its versions. It is the digest of the first version.
+    # The digest of the file's first version, which identifies the file across all its versions.
     history: str
     # The run's position among the runs of this file, from 1.
     number: int
     # The digest of the file's bytes.
     content: str
     lines: int
-    # Whether the file gives its payments their ids.
+    # Whether the file has an id column.
     has_ids: bool
-    # The number of the run whose file this one corrects or extends, so that only the rest is paid; or its own number.
+    # If the file corrects or extends an earlier version, the number of the first version's run. Otherwise `number`.
     base: int
     # The value of --run, or "".
     name: str = ""
@@ -94,20 +93,21 @@ class FileRun:
     has_refused: bool = False
     # Whether some of the payments are holds, which may have expired since the run was done.
     has_pending: bool = False
-    # If the run continues the work of release a4edf80, a hash of the name that its ids derive from; or else "".
+    # Set if the run continues a file that the first release (a4edf80) began. That release derived the ids from a name,
+    # and this is the name's hash.
     adopted: str = ""
-    # If other files have paid some of the lines, the key of the stored list of each line's id; or else "". Releases
-    # 0.2.0 and 0.3.0 mistake it for an adoption under an unknown name, and so send nothing.
+    # Set if other files have paid some of the lines. It is the key of a list in the ledger that has each line's id.
+    # Releases 0.2.0 and 0.3.0 read this field as an unknown value of `adopted`, and safely refuse the file.
     listed: str = ""
-    # The digest of the run's sketch, or "".
+    # The digest under which the checksums of the run's payments are stored, or "" if there are none.
     sketch: str = ""
-    # The ledger time at which another file took over the unpaid lines; 0 if none did, or if the run is done.
+    # The ledger time at which another file took over paying this run's unpaid lines. 0 if none did, or all are paid.
     replaced_at: int = 0
 
     def is_named(self, name: str) -> bool:
         """Return whether the run has this --run name, ignoring Unicode normalisation.
 
-        Scripts take the name from a folder's name, in which a Mac stores letters and accents separately.
+        Scripts often use a folder's name, and macOS stores an accented letter in such a name as two characters.
         """
         return unicodedata.normalize("NFC", self.name) == unicodedata.normalize("NFC", name)
 
@@ -128,7 +128,11 @@ class FileRun:
 
     @property
     def since(self) -> int:
-        """The ledger time before which no payment belongs to this run, even if it has one of the run's ids."""
+        """The ledger time from which payments with this run's ids count as its own. Earlier ones came from another
+        file.
+
+        It is 0 if the run continues an old release's work, because that release paid before the run was recorded.
+        """
         return 0 if self.adopted else self.begun_at
 
     @property
@@ -156,7 +160,7 @@ class FileRun:
 
 
 def recorded_name(run_name: str) -> str:
-    """Return the value of --run, shortened and with a hash appended if it does not fit into a register record."""
+    """Return the --run name as it is stored. A long or unprintable name, or one with "/", is cut and gets a hash."""
     if len(run_name) <= RUN_NAME_MAX and run_name.isprintable() and "/" not in run_name:
         return run_name
     whole = unicodedata.normalize("NFC", run_name).encode(errors="backslashreplace").decode()
@@ -202,7 +206,7 @@ def _line_ids(run: FileRun) -> Iterator[str]:
 
 
 def run_record(payment_id: str) -> str:
-    """Return the id that the run's register record has, if this payment's id was generated by a run."""
+    """Return the id of the record of the run that generated this payment id. For other ids the result is arbitrary."""
     return _RUN + payment_id.rpartition(":")[0]
 
 
@@ -240,25 +244,24 @@ def register_record(note_id: str, text: str = "", *, flags: int = 0) -> Transfer
 class FileRegister:
     """Reads and writes the ledger's records about one payment file.
 
-    Methods raise OutcomeUnknown if no majority answers, and ConfigError if requests are refused. `content` is the
-    digest of the file's bytes, and `name` is its name without the folder. If `content` also covers options that change
-    what the bytes mean, `as_bytes` is the digest of the bytes alone.
+    `name` is the file's name without the folder. `content` is the digest of its bytes and of any options that change
+    how they are read. If there are such options, `as_bytes` is the digest of the bytes alone. Methods raise
+    OutcomeUnknown if no majority answers, and ConfigError if the cluster refuses a request.
     """
 
     def __init__(self, client: AsyncClient, *, content: str, name: str, as_bytes: str = "") -> None:
         self._client = client
-        # The name is normalised before it is hashed, because a Mac writes an umlaut as two characters.
+        # The file is looked up by its digests and by its name. The name is normalised, since macOS splits up accents.
         files = dict.fromkeys(["file:" + content, "file:" + (as_bytes or content)])
         self._pointers = [*files, "name:" + digest(unicodedata.normalize("NFC", name))]
-        # These lookup records (by content, name or min-hash) were found missing. `begin` creates them, pointing at the
-        # run's history.
+        # The record ids that were not found when this file was looked up. `begin` creates them for later lookups.
         self._missing: dict[str, None] = {}
         # The ledger's time, or 0 until `_open_accounts` has fetched it.
         self._now_ns = 0
 
     @property
     def today(self) -> int:
-        """The current day by the ledger's clock, in days since 1970. It is valid only after `runs_like`."""
+        """The current day by the ledger's clock, in days since 1970. Call `runs_like` first, which fetches the time."""
         return self._now_ns // DAY_NS
 
     async def runs(self) -> list[FileRun]:
@@ -267,7 +270,7 @@ class FileRegister:
         return await self._runs_at(self._pointers, self._pointers)
 
     async def runs_like(self, marks: Iterable[str]) -> list[FileRun]:
-        """Return the runs of a recent file that shares one of the min-hashes `marks`, or an empty list."""
+        """Return the runs of a recent file that has a payment with one of the hashes `marks`, or an empty list."""
         await self._open_accounts()
         today = self.today
         pointers = [f"like:{today - ago}:{mark}" for ago in range(RECENT_DAYS) for mark in marks]
@@ -275,26 +278,24 @@ class FileRegister:
         return await self._runs_at(pointers, own)
 
     async def is_recent(self, time_ns: int) -> bool:
-        """Return whether `time_ns` is so recent that identical payments are probably duplicates."""
+        """Return whether the ledger time `time_ns` lies within the last RECENT_DAYS days."""
         await self._open_accounts()
         return self._now_ns - time_ns < RECENT_DAYS * DAY_NS
 
     def is_under_way(self, run: FileRun) -> bool:
-        """Return whether somebody may still be working on the run, so that starting the same payments anew would be a
-        mistake.
+        """Return whether somebody may still be working on the run, in which case its payments must not start anew.
 
-        That is so for half a day if some lines are unanswered, or were refused and may be retried. It is also so for an
-        hour if the run has a name: a script that uses a new name for each attempt would pay again what the first
-        attempt has paid.
+        A run with unanswered or refused lines is under way for half a day. A run with a --run name is under way for at
+        least an hour, to stop a script that retries under a new name each time from paying twice.
         """
         age_ns = self._now_ns - run.begun_at
         is_missing_some = not run.through_at or run.has_refused
         return (is_missing_some and age_ns < DAY_NS // 2) or (run.name != "" and age_ns < DAY_NS // 24)
 
     async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[FileRun]:
-        """Look up `pointers`, and return the runs of the first file that one of them points to.
+        """Look up the records with the ids `pointers`, and return the runs of the file named by the first that exists.
 
-        Those of the pointers `own` that do not exist are remembered, so that `begin` creates them.
+        `own` is a subset of `pointers`. Its missing records are remembered, so that `begin` creates them.
         """
         found = dict(zip(pointers, await self._lookup(pointers), strict=True))
         self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
@@ -316,14 +317,14 @@ class FileRegister:
                 runs.append(run_of(history, number, begun, later))
 
     async def begin(self, run: FileRun, notes: Sequence[tuple[str, str]] = ()) -> FileRun | None:
-        """Record that the run begins, together with the (id, text) records `notes`.
+        """Record that the run begins, atomically with the (id, text) records `notes`.
 
-        Return the run with its start time, or None if another command was first. Two commands that start the same file
-        in the same way share one run.
+        Return the run with its start time, or None if another command recorded a different run first. Two commands that
+        begin the same file with the same options both succeed, and share one run.
         """
         await self._open_accounts()
-        # The records are linked, so all or none are written: if a pointer exists by now, the run was chosen without
-        # knowing it. The results are ignored, because only what can be read back afterwards counts.
+        # The records are linked, so none is written if another command has created one of them since our lookup.
+        # Whether the run was recorded is then learnt by reading it back.
         chain = [register_record(pointer, run.history, flags=TransferFlag.LINKED) for pointer in self._missing]
         chain += [register_record(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
         await self._write([*chain, register_record(f"run:{run.history}:{run.number}", run.text)])
@@ -356,7 +357,7 @@ class FileRegister:
         return paid
 
     async def record_sketch(self, run: FileRun, sketch: Sketch) -> tuple[str, str]:
-        """Store the sketch in the ledger, and return the (id, text) record that will attach it to the run."""
+        """Store the checksums of the run's payments. Return the (id, text) record that links them to the run."""
         text, step = sketch.encode(), REFERENCE_LENGTH_MAX
         name = digest(text)
         await self._record_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
@@ -385,14 +386,14 @@ class FileRegister:
         return OriginalFile(content, int(lines), jumps)
 
     async def record_original(self, run: FileRun, payments: FileFingerprint) -> tuple[str, str]:
-        """Return the (id, text) record for `begin` that marks the run's file as the first with these payments."""
+        """Return the (id, text) record that marks the run's file as the first one with exactly these payments."""
         has_jumps = any(payments.jumps) and not run.has_ids
         if has_jumps:
             await self._record_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
         return f"file:{payments.digest}:same", f"{run.content} {run.lines} {has_jumps:d}"
 
     async def reads_dialects(self, run: FileRun) -> bool:
-        """Return whether the run reads all CSV dialects. Runs that go back to 0.2.0 or earlier do not."""
+        """Return whether the run uses the current CSV parser. Files begun by releases up to 0.2.0 keep the old one."""
         return (await self._lookup([run.dialects_record_id]))[0] is not None
 
     async def _record_list(self, prefix: str, items: Iterable[str]) -> None:
@@ -424,9 +425,9 @@ class FileRegister:
             await self._write([register_record(pointer, run.history) for pointer in self._missing])
 
     async def finish(self, run: FileRun, *, has_refused: bool, has_pending: bool) -> None:
-        """Record that every line of the run was answered, and that the run is done unless some payments were refused.
+        """Record that every line of the run was answered and, unless `has_refused`, that the file is fully paid.
 
-        Raises ClientError. The ledger may then have lost some of the answered lines.
+        Raises ClientError, for instance if the ledger was restored meanwhile and may have lost some of the payments.
         """
         notes = [register_record(f"through:{run.history}:{run.number}", _REFUSED if has_refused else "")]
         if not has_refused:
@@ -434,7 +435,10 @@ class FileRegister:
         await self._client.create_transfers(notes)
 
     async def _open_accounts(self) -> None:
-        """Create and check the register's two accounts, because a record that is refused once is refused forever."""
+        """Create the two accounts between which the records are booked, check that they are open, and fetch the time.
+
+        Without them the ledger would refuse a record, and a refused id can never be used again.
+        """
         with before_payments():
             outcomes = await self._client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)])
             accounts = await self._client.lookup_accounts([FILES, RUNS])
@@ -472,9 +476,9 @@ def data_loss_error(found: str) -> OutcomeUnknown:
 
 @contextmanager
 def before_payments() -> Iterator[None]:
-    """Translate client errors that occur before any payment is sent into errors that tell the user nothing was sent.
+    """Wrap requests that are made before any payment is sent, so that their errors tell the user that nothing was sent.
 
-    If the outcome is unknown, the message adds that an earlier run may still have paid the file.
+    If the cluster did not answer, the message adds that an earlier command may have paid the file.
     """
     try:
         yield

@@ -1,9 +1,10 @@
 """Writes the report of rejected lines: a CSV file with each line's number, id, result, ISO 20022 code and advice.
 
-A run appends to FILE.partial as it goes. Once it has been through the whole file, its lines replace the previous run's
-report. So whatever ends a run early, what is known so far can be read. The report also preserves reasons: the ledger
-answers `id_already_failed` to an id that it refused before, so the reason is taken from the earlier run's report. No
-payment depends on these files.
+Rejections are appended to REPORT.partial as they arrive, so they can be read even if the command is killed. Once the
+whole file is processed, they replace the previous report.
+
+If a file is sent again, the ledger answers only `id_already_failed` for a line that it refused before. The original
+reason is then copied from the previous report. Losing a report never affects what is paid.
 """
 
 import contextlib
@@ -21,27 +22,27 @@ from raftpay.payments import csv_writer
 from raftpay.payments.lines import Rejection
 
 COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
-# At most this many reasons from earlier runs are kept in memory. Beyond that, `id_already_failed` is reported without
-# its cause.
+# At most this many rejections are loaded from earlier reports. Other lines that the ledger refused before are reported
+# as `id_already_failed`, without the original reason.
 EARLIER_MAX: Final = 100_000
-# Every line of the report is shorter than this, so this much of the file's end contains a line break.
+# This many bytes at the end of a report are searched for the last line break. Every line is shorter than this.
 _TAIL_BYTES: Final = 64 * 1024
 
 _FAILED_BEFORE: Final = CreateTransferResult.ID_ALREADY_FAILED.wire_name
 
 
 class RejectionReport:
-    """Writes the rejected lines of one run to `path`. Raises ConfigError if another kind of file is already there."""
+    """Writes the rejected lines of one run to `path`. Raises ConfigError if a file there is not such a report."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.partial_path = path.with_name(path.name + ".partial")
-        # The rejections from earlier runs' reports that give a real reason, by id.
+        # The rejections in earlier reports, by id, except those that say only `id_already_failed`.
         self._earlier: dict[str, Rejection] = {}
         if not os.access(path.parent, os.W_OK):
             raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
         for found in (self.path, self.partial_path):
-            # The finished report replaces what is there, which must not be a device such as /dev/null.
+            # The new report will replace this path, which must not happen to a link or to a device like /dev/null.
             if found.is_symlink() or (found.exists() and not found.is_file()):
                 raise ConfigError(f"the report {found} is not a regular file: name another with --report")
             self._read_earlier(found)
@@ -84,7 +85,7 @@ class RejectionReport:
         return self._file
 
     def finish(self) -> Path | None:
-        """Replace the old report with this run's, once the file is done. Return its path, or None if it is empty."""
+        """Replace the old report with the new one. Return its path, or None if no line was rejected."""
         self.close()
         if self.trouble:
             return self.partial_path if self.count else None
@@ -109,7 +110,7 @@ class RejectionReport:
     def close(self) -> None:
         """Close the partial report, and leave it on disk."""
         if self._file is not None:
-            # Closing flushes the buffer, which fails again if an earlier write failed.
+            # Ignore errors: closing flushes the buffer, which repeats any write error that was already noted.
             with contextlib.suppress(OSError):
                 self._file.close()
             self._file = None
@@ -129,17 +130,17 @@ class RejectionReport:
             if tuple(next(rows, COLUMNS)) != COLUMNS:
                 message = f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)})"
                 raise ConfigError(f"{message} and is left as it is: move it away, or name another with --report")
-            # Stop reading at any damage, which is harmless because the old report only supplies explanations.
+            # If the old report is damaged, stop reading it. That loses only the reasons for earlier rejections.
             with contextlib.suppress(csv.Error):
                 for row in rows:
-                    # The last line may be truncated if a run was killed.
+                    # Rows with missing cells are skipped, since a killed command may have left a truncated line.
                     if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX and row[2] != _FAILED_BEFORE:
                         _, given_id, result, iso_reason, reason = map(csv_writer.unescape_cell, row)
                         self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
 
 
 def _cut_torn_line(path: Path) -> None:
-    """Remove the incomplete last line of a killed run; otherwise the next line would seem to be part of it."""
+    """Remove an incomplete last line, which a killed command may have left, so that new lines can be appended."""
     if not path.exists():
         return
     with path.open("r+b") as file:

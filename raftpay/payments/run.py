@@ -41,9 +41,9 @@ _flags_of: Final = attrgetter("flags")
 
 
 async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] | None:
-    """Fetch the ledger's currency units and clock, or return None unless the cluster answers within a few seconds.
+    """Return the ledger's currency decimals and its clock, or None if the cluster does not answer within a few seconds.
 
-    Errors in a file are thus reported even without a cluster. An undeclared currency then counts as an error.
+    The wait is short so that errors in the file are reported promptly even if the cluster is down.
     """
     deadline_s = min(options.deadline_s, options.patience_s, _UNITS_S_MAX)
     with suppress(ClientError):
@@ -53,8 +53,7 @@ async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] 
 
 
 def check_file(options: PayOptions) -> Summary:
-    """Validate a file without a cluster. In the summary, `rejected` counts malformed lines and `created` the valid
-    ones.
+    """Validate a file without a cluster. The summary counts valid lines as `created` and malformed ones as `rejected`.
 
     The malformed lines are written to a file only if `options.report` is set. Raises ConfigError if the file as a whole
     or the report's location is unusable, or if an id is repeated.
@@ -78,7 +77,7 @@ def check_file(options: PayOptions) -> Summary:
         summary.report = report.finish() if report else None
         summary.report_trouble = report.trouble if report else ""
         summary.ending = "done"
-        # Malformed lines are reported before repeated ids, as they are when the file is paid.
+        # Repeated ids are reported only if no malformed line would stop the file first. Paying uses the same order.
         if (options.skips_malformed or not summary.rejected) and seen.is_repeated():
             refuse_repeated(source.batches(form), options)
     return summary
@@ -90,7 +89,7 @@ def pay_file(
     on_acknowledged: Callable[[Acknowledgement], None] | None = None,
     on_notice: Callable[[str], None] | None = None,
 ) -> Summary:
-    """Send a whole file to the ledger and return the summary, like `PayRun.pay` but without an event loop."""
+    """Send a whole file to the ledger and return the summary. This is the blocking form of `PayRun.pay`."""
 
     async def pay() -> Summary:
         return await PayRun(options, on_acknowledged=on_acknowledged, on_notice=on_notice).pay()
@@ -129,8 +128,8 @@ async def _finish(recording: Awaitable[None]) -> None:
     try:
         await recording
     except ClientError as error:
-        # A ledger that was restored meanwhile may lack payments that it confirmed. Only this client has been connected
-        # from the start and can notice that; a replacement worker never saw the old ledger.
+        # The ledger was restored from a backup, so it may have lost payments that it confirmed. This client notices
+        # that because it has been connected from the start, whereas a worker that started later cannot.
         if is_restored(error):
             raise data_loss_error(error.args[0]) from error
         raise OutcomeUnknown(
@@ -170,10 +169,10 @@ class PayRun:
         # Answered batches wait here for earlier ones, so that the report is in the order of the file.
         self._unordered: dict[int, tuple[LineBatch, list[Rejection]]] = {}
         self._next_number = 1
-        # For the progress bar: how many bytes of the file have been answered without a gap, and the file's size.
+        # For the progress bar: the byte offset in the file up to which all lines are answered, and the file's size.
         self._position = 0
         self._size = 0
-        # When the run began, and when the last answer came, by the event loop's clock.
+        # The event loop's times at which sending began and at which the last answer came.
         self._started_at = 0.0
         self._answered_at = 0.0
 
@@ -198,11 +197,11 @@ class PayRun:
     async def pay(self) -> Summary:
         """Send the file to the ledger and return the summary, whose `ending` says whether the whole file was processed.
 
-        Raises ConfigError if the file is unusable, the cluster takes no payments from this client, or a person has to
-        decide; nothing was paid then. Raises OutcomeUnknown if there is no majority at the very start or end, the
-        ledger was restored meanwhile, or workers keep dying.
+        Raises ConfigError, and pays nothing, if the file is unusable, the cluster takes no payments from this client,
+        or a person has to decide. Raises OutcomeUnknown if there is no majority at the very start or end, the ledger
+        was restored meanwhile, or workers keep dying.
 
-        After any of these errors, and after any early ending, run the same file again: nothing is done twice.
+        After an error or an early ending, it is safe to run the same file again: nothing is done twice.
         """
         units, clock = await try_units_and_clock(self._options) or (None, None)
         self._options = replace(self._options, clock=clock)
@@ -283,8 +282,9 @@ class PayRun:
             await self._end_message(self._message, client)
             return
         if run is not None:
-            # The result `exists` does not prove that the file was paid before, since this run may have lost a reply. It
-            # does if an earlier run answered every line, unless refused or malformed lines have become payable since.
+            # This command is a repeat if an earlier one got an answer for every line, and no rejected line has become
+            # payable since. `exists` results alone prove nothing, since resending a batch after a lost reply gives them
+            # too.
             was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
             summary.is_repeat = was_through and not summary.created and not self._options.is_retry
             if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
@@ -306,7 +306,10 @@ class PayRun:
                 summary.ending = "done_before"
 
     async def _check_accounts(self, opened: PreparedFile, client: AsyncClient) -> None:
-        """Check that all confirmed accounts still exist, since a new worker would not notice a restored ledger."""
+        """Check that the accounts which the ledger confirmed still exist.
+
+        They may be gone if the ledger was restored from a backup, which a worker that started afterwards cannot notice.
+        """
         count, confirmed = 0, self.summary.created + self.summary.exists
         try:
             for batch in opened.batches:
@@ -345,7 +348,7 @@ class PayRun:
             summary.seconds = loop.time() - self._started_at
             summary.workers_replaced = self._pool.replaced
         summary.ending = ending.name.lower()
-        # In a resumed run, an earlier command may still have lines in flight that this command never sent.
+        # If we resumed a file and stopped early, requests of the earlier command may still take effect.
         is_resumed = opened.is_resumed and ending is not PoolEnding.DONE
         summary.may_have_happened = self._pool.may_have_happened or is_resumed
         summary.trouble = self._pool.trouble_at_end

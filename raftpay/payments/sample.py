@@ -1,11 +1,10 @@
 """Generates sample files of accounts and payments for an imaginary town. The same options give the same bytes.
 
-Employers pay salaries, people pay rents and shops, and shops give refunds. There are four currencies, one per account,
-and account ids look like IBANs with valid check digits. The payments are written as CSV or as one pain.001.001.09.
+Employers pay salaries, people pay rents and shops, and shops give refunds. Each account has one of four currencies, and
+its id looks like an IBAN. The payments are written as CSV or as an ISO 20022 message (pain.001.001.09).
 
-Two things hold for every seed. All payments are accepted in whatever order they arrive, because people spend within
-their overdraft limits, not counting salaries. And files are written line by line, with memory that grows only with the
-accounts. `raftpay sample`, the demo and the benchmarks use this module.
+The ledger accepts the payments in any order, because nobody spends more than their overdraft limit. Memory use grows
+only with the number of accounts. `raftpay sample`, the demo and the benchmarks use this module.
 """
 
 import csv
@@ -27,7 +26,7 @@ from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.message import PAYMENTS_MAX
 
-# A pain.001 groups payments by debtor. This many are grouped at a time, to bound the memory.
+# A pain.001 message groups its payments by debtor. To limit memory, only this many payments are grouped at a time.
 _GROUPED: Final = 50_000
 # The message's date is fixed, so that the same seed gives the same bytes.
 _DAY: Final = "2026-01-02"
@@ -36,7 +35,10 @@ PaymentRows = Iterator[tuple[str, ...]]
 
 
 def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator[str]:
-    """Yield a pain.001 in pieces. `rows` returns the payments, and is called twice because the totals come first."""
+    """Yield the XML text of a pain.001 message in pieces.
+
+    `rows` returns the payments. It is called twice, because the message's header contains their count and sum.
+    """
     payments, total = 0, Decimal()
     for row in rows():
         payments, total = payments + 1, total + Decimal(row[3])
@@ -76,7 +78,7 @@ PAYMENT_COLUMNS: Final = ("id", "debit_account", "credit_account", "amount", "cu
 EMPLOYER, LANDLORD, SHOP, PERSON = 10, 20, 30, 40
 SALARY, RENT, CARD, REFUND = 1, 2, 3, 4
 
-# These are percentages of all accounts and of all payments. The rest are people and card payments.
+# The percentage of accounts of each kind, and of payments of each kind. The remainders are PERSON and CARD.
 _ACCOUNT_SHARES: Final = ((EMPLOYER, 2), (LANDLORD, 3), (SHOP, 10))
 _PAYMENT_SHARES: Final = ((SALARY, 12), (RENT, 10), (REFUND, 3))
 _OVERDRAFT_FLAG: Final = "debits_must_not_exceed_credits"
@@ -204,11 +206,11 @@ class _MarketAccounts(NamedTuple):
 
 
 class SampleTown:
-    """Holds the sample town's accounts in memory, and generates the rows of the accounts file and the payments file."""
+    """Keeps the sample town's accounts in memory, and generates the rows of the accounts file and the payments file."""
 
     def __init__(self, options: SampleOptions) -> None:
         self._options = options
-        # These three lists hold each account's kind, its id and, for a person, the minor units that may still be spent.
+        # Parallel arrays with each account's kind, its id and, for a person, the minor units left to spend.
         self._kinds = bytearray()
         self._ids: list[str] = []
         self._left = array("q")
@@ -261,7 +263,7 @@ class SampleTown:
             group = rng.choices(self._groups, weights)[0]
             row = self._payment(rng, group, f"pay-{options.seed}-{number + 1:09d}")
             is_flawed = (number + 1) * options.flawed // options.payments > number * options.flawed // options.payments
-            # A message gets no malformed amounts (fault 0), because one would cause the whole message to be refused.
+            # An ISO 20022 file never gets fault 0, a malformed amount, because the whole message would then be refused.
             fault = 1 + number % 3 if options.is_iso else number % 4
             yield _flawed(row, fault) if is_flawed else row
 
@@ -288,9 +290,9 @@ class SampleTown:
 
 
 def _kind_of(place: int) -> int:
-    """Return the kind of the account at index `place` within its currency.
+    """Return the kind of the account at index `place` among the accounts of one currency.
 
-    The first four accounts are one of each kind. After that, every hundred accounts follow _ACCOUNT_SHARES.
+    The first four accounts are one of each kind. The kinds of the others follow the percentages in _ACCOUNT_SHARES.
     """
     first = (EMPLOYER, LANDLORD, SHOP, PERSON)
     if place < len(first):
@@ -343,7 +345,7 @@ def _iban(country: str, number: int) -> str:
 
 
 def _flawed(row: tuple[str, ...], fault: int) -> tuple[str, ...]:
-    """Return the row with one of four errors. Two can be seen in the file, and two only the ledger can detect."""
+    """Return the row with an error. Faults 0 to 3 are: bad amount, unknown payee, payer is payee, unknown payer."""
     payment_id, debit, credit, amount, *rest = row
     if fault == 0:
         return payment_id, debit, credit, amount.replace(".", ",") if "." in amount else f"-{amount}", *rest

@@ -1,7 +1,7 @@
-"""Keeps a private copy of the file being paid, so that nobody can change it, and then its validated batches.
+"""Stores a private copy of the file being paid, which nobody can change meanwhile, and the batches parsed from it.
 
-Both are unnamed temporary files in the folder of the report. They take no memory and need no cleaning up, because they
-disappear with the process however it ends. Whatever must outlive the process is in the ledger (register.py).
+Both are unnamed temporary files in the folder of the rejection report. They take no memory, and they disappear with the
+process however it ends.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from raftpay.payments.fingerprints import Sketch
 from raftpay.payments.lines import LineBatch, Rejection
 
 SIZE_BYTES_MAX: Final = 4 << 30
-# A file may have at most this many consecutive bytes of blanks and separators. A sheet's million empty rows are fewer.
+# The limit for an unbroken stretch of blanks and separators. It allows for a spreadsheet export's million empty rows.
 BLANK_BYTES_MAX: Final = 32 << 20
 
 _BLANKS: Final = b" \t\r\n\0,;|"
@@ -147,7 +147,7 @@ class CheckedBatches:
         self._file = _temporary(folder)
         # The number of malformed lines, and the number of lines that had no id of their own.
         self.malformed = self.made_ids = 0
-        # Checksums of the payments, for finding overlaps with other files. Only tables of payments fill it.
+        # Checksums of the payments, for finding overlaps with other files. Empty for accounts and ISO 20022 messages.
         self.sketch = Sketch()
 
     def add(self, batch: LineBatch) -> None:

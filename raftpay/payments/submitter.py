@@ -1,8 +1,8 @@
-"""Submits payments to the ledger, each under the one id of its line that is still usable.
+"""Submits a file's payments to the ledger, and follows up those whose ids can no longer be used.
 
-An id is *spent* once the ledger has refused it, or once its hold has expired: no money can move with it any more. The
-line's next id (ids.py) then applies. A run with --retry-refused pays with that id; any other run only asks whether a
-retry has done so.
+An id can no longer be used once the ledger has refused it, or once its hold has expired. A retry uses the id that
+`next_id` derives from it. With --retry-refused, the payment is sent again under that id. Without the option, the ledger
+is only asked whether an earlier retry has made the payment.
 """
 
 from collections.abc import Sequence
@@ -18,9 +18,9 @@ from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag, Transfe
 from raftpay.payments.ids import next_id
 from raftpay.payments.register import FILES, RUNS
 
-# This limits a message between a worker and its parent. A batch of 8190 events with the longest fields has 75 MB.
+# The size limit of a message between a worker and its parent. The largest possible batch, of 8190 events, has 75 MB.
 LINK_BYTES_MAX: Final = 96 * 1024 * 1024
-# This kind of batch holds payments of an ISO 20022 message, which are never retried under a new id.
+# The value of `WorkerSetup.noun` for the payments of an ISO 20022 message, which are never retried under a new id.
 MESSAGE: Final = "message"
 
 _CREATED: Final = int(CreateTransferResult.CREATED)
@@ -33,10 +33,10 @@ _UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 class WorkerSetup(Struct, frozen=True, array_like=True):
     """The first message that a worker process gets from its parent. It says where and how to send batches."""
 
-    # What the batches hold: "payments", "accounts" or MESSAGE.
+    # What the batches contain: "payments", "accounts" or MESSAGE.
     noun: str
     addresses: list[str]
-    # This field, `is_retry` and `may_differ` are passed on to PaymentSubmitter.
+    # `since`, `is_retry` and `may_differ` are the arguments of the same names for PaymentSubmitter.
     since: int = 0
     is_retry: bool = False
     # The path of the certificate for the cluster, or "" for none.
@@ -45,23 +45,22 @@ class WorkerSetup(Struct, frozen=True, array_like=True):
 
 
 class FileResult(IntEnum):
-    """Results for a line that `pay` determines itself. They have numbers that the ledger will never use."""
+    """Results for a line that come from `raftpay pay` and not from the ledger, which never uses these numbers."""
 
     PAID_BY_ANOTHER_FILE = 255
     REPLACED = 254
 
 
 def id_probe(transfer_id: str) -> Transfer:
-    """Return an invalid transfer that asks the ledger what it knows about an id, without using the id up.
+    """Return a deliberately invalid transfer that reveals whether an id is used, and leaves an unused id usable.
 
-    The transfer has no amount, which is checked only after the id. So the result `amount_invalid` means that the id is
-    unused.
+    The transfer has no amount. The ledger checks the id before the amount, so `amount_invalid` means an unused id.
     """
     return Transfer(transfer_id, FILES, RUNS, None)
 
 
 def hold_status(hold: TransferRecord) -> str:
-    """Return a hold's status. A partly captured hold counts as "posted", however the rest of it has ended."""
+    """Return a hold's status. A partly captured hold counts as "posted", even if the rest has expired or was voided."""
     return "posted" if hold.captured else hold.pending_status
 
 
@@ -74,11 +73,11 @@ def is_same_payment(paid: TransferRecord, line: Transfer) -> bool:
 
 
 class PaymentSubmitter:
-    """Sends payments to the ledger, following each refused id to the id of its retry.
+    """Sends payments to the ledger. For a payment that was refused before, it returns the result of the latest retry.
 
-    Payments made before the ledger time `since` do not belong to this file, whatever their id. With `is_retry`, refused
-    payments are sent again under their next ids. With `may_differ`, a line counts as paid if its id has paid the same
-    payer, payee and amount, even if other fields differ.
+    With `is_retry`, such payments are sent again under new ids. A payment that already existed before the ledger time
+    `since` is reported as made by another file. With `may_differ`, an existing payment with a line's id need only have
+    the same payer, payee and amount for the line to count as paid.
     """
 
     def __init__(
@@ -98,15 +97,15 @@ class PaymentSubmitter:
         try:
             return await self._settle(payments, answers, deadline_s)
         except (NotCommitted, Rejected) as error:
-            # The error only means that the last request had no effect. The first request may have made payments.
+            # A follow-up request had no effect, but the first request above may have made payments.
             raise OutcomeUnknown(error.args[0], "Some of the payments may have been made before") from error
 
     async def _settle(
         self, payments: Sequence[Transfer], answers: list[int], deadline_s: float
     ) -> tuple[list[int], list[str]]:
-        """Follow refused ids to their retry ids, until each payment has its final result and id."""
+        """Follow each id that was refused before to its latest retry, and return the final results and ids."""
         numbers, ids = [_CREATED] * len(payments), [payment.id for payment in payments]
-        # Maps a payment's index to the transfer in flight for it, which is an `id_probe` if we only ask about an id.
+        # The payments without a final result, by index. Each value is the transfer or `id_probe` last sent for it.
         open_ = {} if answers == numbers else dict(enumerate(payments))
         asked: set[int] = set()
         while open_:
@@ -133,14 +132,17 @@ class PaymentSubmitter:
         return numbers, ids
 
     async def _recheck_existing(self, transfers: Sequence[Transfer], numbers: list[int], deadline_s: float) -> None:
-        """Look up payments whose ids already existed, and correct their results, as for a hold that has expired."""
+        """Look up the transfers whose ids already existed, and correct their results in `numbers`.
+
+        For example, `exists` becomes `pending_transfer_expired` if the existing hold has expired.
+        """
         doubtful = [place for place, number in enumerate(numbers) if self._needs_recheck(transfers[place], number)]
         if not doubtful:
             return
         found = await self._client.lookup_transfers([transfers[place].id for place in doubtful], deadline_s=deadline_s)
         for place, record in zip(doubtful, found, strict=True):
             if record is None:
-                # The transfer is gone, so a standby was promoted between the requests. The next write will say so.
+                # The transfer existed a moment ago, so it was lost in a failover. The next write will report that.
                 raise OutcomeUnknown(f"{transfers[place].id} was in the ledger a moment ago", "Send the same again")
             is_paid = self._may_differ and is_same_payment(record, transfers[place])
             numbers[place] = self._result_of_record(record, _EXISTS if is_paid else numbers[place])

@@ -31,7 +31,7 @@ class Acknowledgement:
     created: int
     exists: int
     rejected: int
-    # How many bytes of the file have been answered without a gap, out of `size`.
+    # The byte offset in the file up to which all lines are answered, and the file's size.
     position: int
     size: int
 
@@ -46,9 +46,9 @@ class CurrencyTotal:
 
 @dataclass(slots=True)
 class Summary:
-    """The outcome of paying or checking a file. Lines that were not answered before an early ending are not counted."""
+    """The outcome of paying or checking a file. If the run ended early, lines without an answer are not counted."""
 
-    # The numbers of lines that this run brought into the ledger, that were already there, and that were rejected.
+    # How many lines this run added to the ledger, how many were already there, and how many were rejected.
     created: int = 0
     exists: int = 0
     rejected: int = 0
@@ -56,30 +56,30 @@ class Summary:
     rejected_by_result: Counter[str] = field(default_factory=Counter)
     # The first few rejections. The report file has all of them.
     first_rejections: list[Rejection] = field(default_factory=list)
-    # What is in the ledger now, from this run or an earlier one, by currency. Only payments have amounts.
+    # The totals, by currency, of the lines that this run or an earlier one added to the ledger. Accounts add no amount.
     totals: dict[str, CurrencyTotal] = field(default_factory=dict)
     seconds: float = 0.0
     # The longest time between two answers, or from the start to the first answer.
     longest_gap_s: float = 0.0
     workers_replaced: int = 0
-    # One of "done", "stopped", "no_majority", "refused" (the cluster takes no more requests from this client) and
-    # "done_before" (everything was paid or reserved by `done_at`, and this run did nothing).
+    # How the run ended: "done", "stopped", "no_majority", "refused" (the cluster takes no more requests from this
+    # client) or "done_before" (an earlier run had paid or reserved everything, and this run did nothing).
     ending: str = "stopped"
-    # Whether unanswered lines may be in the ledger.
+    # Whether some lines that got no answer may nevertheless be in the ledger.
     may_have_happened: bool = False
     # The last failure, if the run ended early.
     trouble: str = ""
-    # The name that the file had when it was first started.
+    # The name that the file had when its payment first began.
     file: str = ""
-    # Whether the file gives its payments their ids.
+    # Whether the file has an id column.
     has_ids: bool = False
     # Whether some lines are holds, which only reserve their amount.
     has_pending: bool = False
-    # The ledger times at which this file was started, and at which an earlier run paid the last of it. Each is 0 if
-    # that has not happened, and for accounts.
+    # The ledger times at which payment of this file first began, and at which an earlier run completed it. Each is 0 if
+    # that has not happened. Both are 0 for a file of accounts.
     begun_at: int = 0
     done_at: int = 0
-    # Whether every line had been answered before this run, which made no payment.
+    # Whether this run only repeated an earlier one: every line had been answered before, and nothing new was paid.
     is_repeat: bool = False
     # The file that lists the rejected lines, if there are any.
     report: Path | None = None
@@ -87,14 +87,14 @@ class Summary:
     report_trouble: str = ""
     # The number of lines that had no id of their own.
     made_ids: int = 0
-    # Whether release a4edf80 began the file, so that some of it was paid before `begun_at`.
+    # Whether raftpay's first release (a4edf80) began to pay the file. If so, some of it was paid before `begun_at`.
     is_adopted: bool = False
     # A few phrases that tell the user how the file was interpreted.
     understood: list[str] = field(default_factory=list)
     # Whether the file is an ISO 20022 message. If so, `answer` is where its status report was written.
     is_message: bool = False
     answer: Path | None = None
-    # Set by `check_file`: the first few line numbers, each with the transfer or account that it was read as.
+    # Set by `check_file`: the first few lines, each as its line number and the transfer or account parsed from it.
     first_events: list[tuple[int, Transfer | Account]] = field(default_factory=list)
     # Set by `check_file`: the payments that were rejected only because their date is in the future, by currency.
     not_due: dict[str, CurrencyTotal] = field(default_factory=dict)

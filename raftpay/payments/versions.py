@@ -1,13 +1,12 @@
-"""Handles the versions of a payment file: chooses the run that pays it, and finds what earlier versions have paid.
+"""Compares a payment file with its earlier versions, to find which of its lines they have already paid.
 
-A file is recognised by its bytes, or else by its name. The same bytes again are the same payments. Other bytes under a
-known name may be next month's payments or a correction. The file cannot tell which, so the user does, with --run or
---rest.
+A file is recognised by its bytes, or else by its name. The same bytes are always the same payments. New bytes under a
+known name may be next month's payments or a correction, so the user has to say which, with --run or --rest.
 
-Earlier payments are read from the ledger and not from a copy of the old file, so this works from any machine. A line
-with the same content as a paid one takes over its id, and so cannot be paid again. If both versions have ids, these
-identify the payments. Nothing else is inferred: if a paid line is gone, another line may be its edited form, and only a
-person knows.
+The earlier payments are read from the ledger, so this works from any machine. A line with the same content as a paid
+one is given that payment's id, and so cannot be paid again. If both versions have an id column, lines are matched by
+id. Nothing else is guessed: if a paid line has vanished, only a person can tell whether another line is its edited
+form.
 """
 
 import sqlite3
@@ -34,7 +33,7 @@ class FileVersion:
     name: str
     content: str
     lines: int
-    # Whether the file gives its payments their ids.
+    # Whether the file has an id column.
     has_ids: bool
 
 
@@ -42,9 +41,9 @@ class FileVersion:
 class RunChoice:
     """The run that will pay a file, together with the runs of the file's earlier versions."""
 
-    # Its `begun_at` is 0 if the run has not started yet.
+    # If this run is new and not yet recorded in the ledger, its `begun_at` is 0.
     run: FileRun
-    # The payments of these runs must not be made again.
+    # The runs of the file's earlier versions, whose payments must not be made again.
     earlier: Sequence[FileRun] = ()
 
 
@@ -75,7 +74,7 @@ def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: st
 
 
 def _has_lost_ids(run: FileRun) -> bool:
-    """Return whether another file has used up the ids of this run's unpaid lines, which then need a new run."""
+    """Return whether another file took over this run's unpaid lines and used up their ids, so a new run is needed."""
     return run.replaced_at > 0 and not (run.has_ids or run.adopted)
 
 
@@ -89,7 +88,7 @@ _MIN_HASH_BYTES: Final = 12
 class VersionDifference:
     """How a file differs from what its earlier versions have paid."""
 
-    # The numbers of lines that are already paid as they stand, and that are not.
+    # How many of the file's lines an earlier version has paid with the same content, and how many are unpaid.
     paid: int = 0
     unpaid: int = 0
     # The number of earlier payments for which the file no longer has a line.
@@ -103,19 +102,19 @@ class VersionDifference:
 
     @property
     def has_new_ids(self) -> bool:
-        """Whether none of the file's ids has paid anything."""
+        """Whether all the file's ids are new, in that no earlier version has made a payment with any of them."""
         return not (self.paid or self.has_altered_id)
 
     @property
     def is_repeated(self) -> bool:
-        """Whether so many lines match paid ones that the same payments may have been exported again with new ids."""
+        """Whether so many lines equal earlier payments that the file may be a second export of them, with new ids."""
         return self.repeated > 0 and 2 * self.repeated >= min(self.unpaid, self.gone)
 
 
 class MinHashes:
-    """Keeps the few smallest hashes of a file's payments, so that a copy with a few changes still shares most of them.
+    """Keeps the 16 smallest hashes of a file's payments. A slightly edited copy of the file shares most of them.
 
-    By these hashes a copy finds the runs of its original. They serve --run and older releases.
+    They are recorded in the ledger, so that such a copy is recognised even under another file name.
     """
 
     def __init__(self) -> None:
@@ -147,32 +146,32 @@ class EarlierPayments:
         self._exponents = exponents
         self._has_ids = has_ids
         self._database = sqlite3.connect("", isolation_level=None)
-        # The column `given` has the id that the earlier version gave the payment, or "" if it gave none.
+        # The column `given` is the payment's id from the earlier version's id column, or "" if it had none.
         self._database.execute(
             "CREATE TABLE payment (line INTEGER, given TEXT, content BLOB, id TEXT UNIQUE, text TEXT, taken INTEGER)"
         )
         self._database.execute("CREATE INDEX by_content ON payment (given, content, taken, line)")
         self._database.execute("CREATE INDEX by_line ON payment (line)")
         self._database.execute("CREATE INDEX by_content_alone ON payment (content)")
-        # This table has the earlier versions' own ids with which nothing was paid.
+        # This table lists the ids from the earlier versions' id columns that have not been paid.
         self._database.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
-        # One transaction covers everything, which is fastest, and the database need not survive a crash.
+        # The database is temporary, so all work is done in one transaction, which is fastest.
         self._database.execute("BEGIN")
         self._difference = VersionDifference()
-        # The unpaid lines to show. `_altered` has those that resemble an earlier payment, by its rowid, and `_unpaid`
-        # the rest.
+        # The unpaid lines to show to the user, as (line number, description). `_altered` has those that resemble an
+        # earlier payment, keyed by that payment's rowid. `_unpaid` has the others.
         self._altered: dict[int, tuple[int, str]] = {}
         self._unpaid: list[tuple[int, str]] = []
-        # How far the line numbers have shifted since the earlier version, judging by the last match.
+        # The last matched line's number in this file minus its number in the earlier version.
         self._shift = 0
 
     async def read(
         self, client: AsyncClient, register: FileRegister, runs: Sequence[FileRun], *, deadline_s: float, is_final: bool
     ) -> None:
-        """Load from the ledger everything that `runs` have paid.
+        """Load from the ledger all payments that `runs` have made.
 
-        With `is_final`, their unused ids are also used up, so that a request still in flight can pay nothing more. Ids
-        given in a file are left to `replace`, because the new version may have them too.
+        With `is_final`, the unpaid ids that these runs generated are used up, so that a late request cannot pay them.
+        Ids from a file's id column are used up later, by `replace`, because the new version may still contain them.
         """
         for run in runs:
             since = 0 if run.listed else runs[0].since
@@ -197,7 +196,7 @@ class EarlierPayments:
                     for place, (given, record) in enumerate(
                         zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
                     )
-                    # Skip register records, and payments that used one of these ids before this file was first run.
+                    # Skip bookkeeping records, and payments made before this file was begun: neither paid its lines.
                     if record is not None and record.debit_account != FILES and record.timestamp > since
                 ]
                 self._database.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
@@ -207,10 +206,10 @@ class EarlierPayments:
                 line += len(ids)
 
     async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
-        """Use up the earlier versions' unpaid ids that are no longer in the file. Call this after `take` for every
-        line.
+        """Use up the unpaid ids that earlier versions had and this one lacks, so that a late request cannot pay them.
 
-        Return False if one of them has been paid since `read`, in which case the comparison must be repeated.
+        Call this after `take` was called for every line. Return False if one of the ids has been paid since `read`, in
+        which case the comparison must be repeated.
         """
         submitter, ids = PaymentSubmitter(client, is_retry=True), self._database.execute("SELECT given FROM unpaid")
         while some := ids.fetchmany(ITEMS_PER_REQUEST):
@@ -223,7 +222,7 @@ class EarlierPayments:
         return True
 
     def take(self, line: int, payment: Transfer) -> str | None:
-        """Return the id with which this line is already paid, or None. Each earlier payment can cover only one line."""
+        """Return the id of the earlier payment that matches this line, or None. A payment matches only one line."""
         content = content_of(payment)
         self._database.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
@@ -247,7 +246,10 @@ class EarlierPayments:
         return str(payment_id)
 
     def _same_place(self, before: int, content: bytes) -> int | None:
-        """Return the rowid of the unmatched payment on old line `before`, if two of payer, payee and amount agree."""
+        """Return the rowid of the earlier payment of which the line `content` may be an edited form, or None.
+
+        That payment is unmatched, was on line number `before`, and agrees in at least two of payer, payee and amount.
+        """
         rows = self._database.execute("SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (before,))
         parties_and_amount = msgspec.msgpack.decode(content)[:3]
         for rowid, paid in rows:

@@ -44,7 +44,7 @@ class BatchWorker:
         )
 
     async def answer(self, batch: RpcRequest) -> bytes:
-        """Send a batch to the ledger. Return the RPC response: a result byte per event, or a node's error code."""
+        """Send a batch to the ledger. Return the RPC response for the parent: a result byte per event, or an error."""
         try:
             return encode_response(batch.message_id, await self._submit(*_BATCH.decode(batch.params)))
         except NotCommitted as error:
@@ -65,7 +65,7 @@ class BatchWorker:
 
 
 async def serve(link: socket.socket) -> None:
-    """Serve batches until the parent closes the link. Any unexpected error ends the process, as the parent sees."""
+    """Send the parent's batches to the ledger until it closes `link`. An unexpected error ends the process."""
     reader, writer = await asyncio.open_connection(sock=link)
     requests = _requests(reader)
     first = await anext(requests, None)

@@ -1,9 +1,8 @@
 """Runs the worker processes of `raftpay pay`, feeds them batches from one queue, and replaces any that die.
 
-Every unanswered batch is in exactly one place: with a living worker, or back in the queue. A worker is gone when its
-stream ends, for whatever reason. Its unanswered batches then go back to the front of the queue, and another worker is
-started. The workers' streams only put what arrives into one queue of events. A single coroutine reads that queue and
-makes all decisions.
+Every unanswered batch is in exactly one place: with a living worker, or in the queue. A worker counts as dead as soon
+as its socket closes. Its unanswered batches then go back to the front of the queue, and another worker is started. A
+single coroutine handles the messages of all workers and makes all decisions.
 """
 
 import asyncio
@@ -26,7 +25,7 @@ from raftpay.payments.submitter import LINK_BYTES_MAX, WorkerSetup
 from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse, encode_request
 
 WORKERS_MAX: Final = 64
-# With several workers, each gets two batches, so that it never waits for the parent between them.
+# If there are several workers, each has this many batches at a time, so that it never waits for the next one.
 BATCHES_PER_WORKER: Final = 2
 # If a batch takes this much longer than the client's own deadline, its worker is stuck and gets killed.
 STUCK_AFTER_S: Final = 15.0
@@ -34,7 +33,7 @@ STUCK_AFTER_S: Final = 15.0
 START_TIMEOUT_S: Final = 60.0
 # The run gives up after this many workers have died in a row without any batch being answered.
 DEATHS_IN_ROW_MAX: Final = 10
-# The pause after a failed attempt can be short, because the client has already retried until its deadline.
+# The pause before a failed batch is sent again. It is short, because the client has already retried until its deadline.
 RETRY_PAUSE_S: Final = 0.25
 # After `stop`, the pool waits this long for the batches in flight.
 STOP_GRACE_S: Final = 3.0
@@ -42,7 +41,7 @@ NOTICE_INTERVAL_S: Final = 5.0
 DEADLINE_MIN_S: Final = 0.05
 _TICK_S: Final = 0.1
 EXIT_TIMEOUT_S: Final = 5.0
-# The setup message has the request number 0, which is free because batches are numbered from 1.
+# The RPC message id of a worker's setup message. A batch uses its own number as the id, and those start at 1.
 _START_NUMBER: Final = 0
 
 _RESULTS: Final = msgspec.msgpack.Decoder(bytes)
@@ -85,14 +84,14 @@ class WorkerPoolOptions:
 
 @dataclass(slots=True, eq=False)
 class WorkerHandle(asyncio.Protocol):
-    """The parent's handle on one worker process, and its end of their stream.
+    """Represents one worker process in the parent, and is the parent's end of the socket between them.
 
-    Received bytes are put into the queue `events`. When the stream ends, b"" is put there once.
+    Received bytes are put into the queue `events`. When the socket closes, b"" is put there once.
     """
 
     process: subprocess.Popen[bytes]
     events: "asyncio.Queue[tuple[WorkerHandle, bytes] | None]"
-    # When the process was started, by the event loop's clock.
+    # The event loop's time at which the process was started.
     started_at: float
     # Whether the worker has answered the setup message, and so may be given batches.
     is_ready: bool = False
@@ -163,12 +162,11 @@ class WorkerPool:
         self._deaths_in_row = 0
         # After `stop`, the time at which to give up on the batches in flight.
         self._stop_at: float | None = None
-        # `_trouble` says why the last attempt failed, or is "" after a success. No batch is handed out before
-        # `_pause_until`.
+        # Why the last attempt to send a batch failed, or "" if it succeeded.
         self._trouble = ""
         self._notified_at = -math.inf
         self._pause_until = 0.0
-        # If the cluster refused a whole request, this says which lines it held and why.
+        # If the cluster refused a whole batch, a message with the batch's line numbers and the reason.
         self._refusal = ""
         # The number of workers that died and were replaced.
         self.replaced = 0
@@ -188,11 +186,9 @@ class WorkerPool:
             self._events.put_nowait(None)
 
     async def run(self) -> PoolEnding:
-        """Send batches until all are answered, the pool is stopped, or the cluster stays unavailable. Return the
-        reason.
+        """Send batches until all are answered, `stop` is called or the cluster stays down, and return which it was.
 
-        Raises OutcomeUnknown if workers keep dying, and whatever the source raises. No process is left behind, however
-        it ends.
+        Raises OutcomeUnknown if workers keep dying, and passes on errors from `source`. It always ends all workers.
         """
         try:
             for _ in range(self._options.workers):
@@ -227,7 +223,7 @@ class WorkerPool:
         self.trouble_at_end = self._refusal or self._trouble
 
     async def _take_event(self) -> None:
-        """Handle the next data from a worker. If none arrives within a tick, check for stuck workers instead."""
+        """Handle the next message from a worker. If none arrives within `_TICK_S`, check for stuck workers instead."""
         try:
             async with asyncio.timeout(_TICK_S):
                 event = await self._events.get()
@@ -319,8 +315,8 @@ class WorkerPool:
         now = self._loop.time()
         if self._stop_at is not None or now < self._pause_until or self._has_timed_out(now):
             return
-        # No attempt may outlast the overall timeout, so that when the pool gives up, each batch has reported whether it
-        # may have taken effect.
+        # Limit each attempt to the time left before the pool gives up. By then, every attempt has ended and has
+        # reported whether its batch may have taken effect.
         patience_s = self._options.patience_s - (now - self._answered_at if self._trouble else 0.0)
         deadline_s = max(min(self._options.deadline_s, patience_s), DEADLINE_MIN_S)
         # Batches are dealt in rounds, so that every worker has its first batch before any has its second.
@@ -344,8 +340,8 @@ class WorkerPool:
         return batch
 
     def _read_batch(self) -> LineBatch | None:
-        """Return the next batch that has events, or None if the source is empty or too many are in flight."""
-        # The window keeps an unlimited number of batches from piling up behind one slow batch.
+        """Return the next batch that has something to send, or None if there is none or the window is full."""
+        # Read at most `window` batches past the oldest unanswered one, so that they cannot pile up behind a slow batch.
         while not self._is_source_empty and self._newest - min(self._open, default=self._newest) < self._options.window:
             batch = next(self._source, None)
             if batch is None:

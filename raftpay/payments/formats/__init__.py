@@ -21,9 +21,9 @@ HEAD_BYTES: Final = 4096
 class FileFormat(NamedTuple):
     """A supported file format, as a function that recognises it and a function that opens it."""
 
-    # Takes the first HEAD_BYTES of a file.
+    # Given the first HEAD_BYTES bytes of a file, this returns whether the file has this format.
     recognises: Callable[[bytes], bool]
-    # Raises ConfigError if the whole file is unusable.
+    # Returns a reader for the file, or raises ConfigError if the whole file is unusable.
     open: Callable[[FileCopy, PayOptions], LineSource]
 
 

@@ -1,8 +1,8 @@
-"""Reads the amounts in a table of payments without guessing, and checks the table's totals rows.
+"""Reads the amounts in a table of payments without guessing, and checks any rows that state a total.
 
-`TableSurvey` makes one pass over the whole table, to learn how it writes amounts and which rows are not payments.
-`AmountReader` then converts each amount by the convention that the whole table shows, and refuses an ambiguous one.
-`check_totals` compares each totals row with the lines above it.
+`TableSurvey` makes one pass over the whole table, to learn its decimal separator and which rows are not payments.
+`AmountReader` then converts each amount with that separator, and refuses an ambiguous one. `check_totals` compares each
+stated total with the sum of the lines above it.
 """
 
 import re
@@ -41,8 +41,10 @@ REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
 
 
 def _is_labelled(record: TableRow, above: TableRow) -> bool:
-    """Return whether a row has a word like "total" that the row above lacks. A payee called Total Ltd has it in
-    both."""
+    """Return whether a row has a word like "total" that the row above lacks, which suggests that it is a subtotal.
+
+    Comparing the rows keeps two payments to a company called "Total Ltd" from counting as a subtotal.
+    """
     words = _SUBTOTAL(" ".join(record.fields).lower())
     return bool(words) and words != _SUBTOTAL(" ".join(above.fields).lower())
 
@@ -52,21 +54,21 @@ class TableSurvey:
 
     def __init__(self, columns: ColumnMapping, rows: Iterable[TableRow]) -> None:
         self._columns = columns
-        # For each decimal mark, the number of amounts that can be read only with that mark.
+        # For each decimal separator ("." or ","), the number of amounts that make sense only with that separator.
         self.marks = Counter[str]()
-        # Maps the line of a totals row to its amount, and the line of a comment or a repeated header to None.
+        # The rows that are not payments, by line number. The value is the amount of a totals row, and otherwise None.
         self.skipped_rows: dict[int, str | None] = {}
-        # The lines that repeat the payee of the row above and contain a word like "subtotal".
+        # The line numbers of possible subtotals: rows that repeat the previous payee and have a word like "total".
         self.labelled = set[int]()
-        # The different numbers of fields that the rows have.
+        # The set of all row lengths, in fields.
         self.widths = set[int]()
         self.last = self._before = TableRow(0, [])
-        # Whether an unambiguous amount has three decimals; whether the column after the amount has numbers that cannot
-        # be a part of an amount; and whether any amount has decimals.
+        # `has_thousandths`: some unambiguous amount has three decimals. `has_fractions`: some amount has decimals.
+        # `has_numbers_beside`: the next column has a number that cannot be the tail of an amount split at a comma.
         self.has_thousandths = self.has_numbers_beside = self.has_fractions = False
         # Whether any amount has a currency sign, and whether any line has an id.
         self.has_units = self.has_ids = False
-        # These rows are skipped only if no payment follows them.
+        # Rows that look like a footnote or an unlabelled total. They are skipped only if no payment follows them.
         self._trailing: dict[int, str | None] = {}
         self._read(rows)
         self.skipped_rows |= self._trailing
@@ -120,7 +122,7 @@ class TableSurvey:
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
             self.skipped_rows[record.line] = None
             return True
-        # In a file of accounts, an account may well be called "total". Unlike a totals row, it has a currency.
+        # An account may be named "total". In a file of accounts, a row with a currency is never a totals row.
         place = columns.places.get("currency")
         is_account = "credit_account" not in columns.places and (place is None or any(cells[place : place + 1]))
         if is_payment or (is_account and len(cells) > 1):
@@ -141,7 +143,7 @@ class TableSurvey:
     def _is_total(self, record: TableRow, cells: list[str]) -> bool:
         places = self._columns.places
         place, payee = places[self._columns.amount], places.get("credit_account", places.get("id", 0))
-        # If the row has a payee, look for "Total" only in that cell. Elsewhere it would be a reference or a name.
+        # If the payee cell is filled, only that cell can label the row as a total. A reference may say "Total" too.
         labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
         if any(map(_TOTAL, labels)):
             numbers = [cell for cell in record.fields if notation.split_amount(cell)]
@@ -150,8 +152,8 @@ class TableSurvey:
                 self.skipped_rows[record.line] = (own or numbers)[0]
                 return True
         others = [cell for at, cell in enumerate(cells) if cell and at != place and cell.upper() not in money.EXPONENTS]
-        # The payee cell may look like a currency code (BOB, bob). It counts as one only if the row above or the options
-        # have it.
+        # An unlabelled totals row may have a currency in the payee column, but BOB could also be a payee's name. So the
+        # cell counts as a currency only if the row above, the header or --set has that currency.
         above = {
             *self._before.fields[:payee],
             *self._before.fields[payee + 1 :],
@@ -171,7 +173,7 @@ _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
 
 
 class AmountReader:
-    """Converts the amounts of one table to plain decimals, by the decimal mark that the whole table uses.
+    """Converts the amounts of one table to plain decimals such as 1234.50, using the table's decimal separator.
 
     `separator` is the table's field separator, or "" for a workbook.
     """
@@ -181,7 +183,7 @@ class AmountReader:
         self._exponents = options.exponents
         self._is_mark_given = bool(options.layout.decimal)
         marks = survey.marks
-        # The table's decimal mark, or "" if nothing shows which it is.
+        # The table's decimal separator, or "" if neither the options nor the amounts reveal it.
         self.mark = options.layout.decimal or ("" if not marks else "," if marks[","] > marks["."] else ".")
         # Whether an amount like 12.34 can be used as it is, without conversion.
         self.is_plain = self.mark != "," and not (columns.unit or columns.is_negated or columns.amount == MINOR)
@@ -192,7 +194,7 @@ class AmountReader:
     def plain(self, cell: str, currency: str) -> str:
         """Convert an amount to the form that `money.parse` takes, such as 1234.50. Raises AmountError.
 
-        A cell that is not an amount at all is returned unchanged, for `money.parse` to refuse.
+        A cell that is not an amount at all is returned unchanged, so that `money.parse` reports the error.
         """
         found, columns, places = notation.split_amount(cell), self._columns, self.places(currency)
         if found is None:
@@ -222,7 +224,7 @@ class AmountReader:
         return money.format(int(amount), currency, exponent=places)
 
     def mark_of(self, cell: str, found: notation.WrittenAmount, currency: str) -> str:
-        """Return the decimal mark with which to read the cell. Raises AmountError if it is ambiguous or wrong."""
+        """Return the decimal separator to use for the cell. Raises AmountError if that is unclear or not the file's."""
         if isinstance(cell, NumberCell):
             return "."
         if not found.is_ambiguous:
@@ -235,7 +237,8 @@ class AmountReader:
             return self.mark
         has_thousandths, marks = self.places(currency) >= 3, self._survey.marks
         if len(marks) == 1:
-            # Even in a file that has 12.34, somebody may mean a thousand by 1.000, or a dinar and 234 fils by 1,234.
+            # Use the file's separator only if the result is plausible for the currency. Even in a file that has 12.34,
+            # 1.000 may mean a thousand euros, and 1,234 may mean 1.234 in a currency with three decimals.
             is_fraction = "." in found.readings[self.mark]
             if (has_thousandths or self._survey.has_thousandths) if is_fraction else not has_thousandths:
                 return self.mark
@@ -251,7 +254,7 @@ class AmountReader:
         )
 
     def check_whole(self, cell: str, beside: str, column: str, currency: str) -> None:
-        """Raise AmountError if an unquoted amount may have been split at its comma and run into the next column."""
+        """Raise AmountError if the amount `cell` and the next cell, `beside`, may be one amount split at its comma."""
         rest = REST_OF_AMOUNT(beside.rstrip(" €$£"))
         if not (rest and _WHOLE(cell)) or self._separator != "," or column in ("id", "debit_account", "credit_account"):
             return
@@ -260,8 +263,7 @@ class AmountReader:
             return
         if len(rest[0]) < 3 and (self.places(currency) == 0 or ("." in cell and self.places(currency) >= 3)):
             return
-        # The next cell is probably a number of its own if all rows have all fields and that column has other numbers
-        # too.
+        # The next cell is probably a separate number if the row lengths are regular and its column is numeric anyway.
         is_number = self._is_mark_given or (
             is_even and (column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside)
         )
@@ -276,10 +278,10 @@ class AmountReader:
 def check_totals(
     name: str, columns: ColumnMapping, survey: TableSurvey, amounts: AmountReader, rows: Iterable[TableRow]
 ) -> list[str]:
-    """Raise ConfigError if a totals row equals neither the sum of all lines above it nor the sum since the previous
-    total.
+    """Raise ConfigError if a row states a total that does not match the lines above it.
 
-    Return a note for the user that the totals agree. They are not checked if an amount is malformed.
+    A total may cover all lines above it, or those since the previous total. Return a note for the user if all totals
+    agree. Totals that follow a malformed amount are not checked.
     """
     totals = {line: cell for line, cell in survey.skipped_rows.items() if cell is not None}
     if not totals:
@@ -310,10 +312,10 @@ def check_totals(
 def find_subtotals(
     columns: ColumnMapping, survey: TableSurvey, amounts: AmountReader, rows: Iterable[TableRow]
 ) -> set[int]:
-    """Return the lines that name a payee but are subtotals: they are labelled as a total and equal a sum of lines
-    above.
+    """Return the line numbers of the rows that are subtotals, although they name a payee like a payment.
 
-    That sum may be of all lines, of those since the previous subtotal, or of those for the same payee.
+    Such a row contains a word like "total", and its amount is the sum of lines above it: of all of them, of those since
+    the previous subtotal, or of those for the same payee.
     """
     found, payee = set[int](), ""
     overall = section = of_payee = Decimal()

@@ -1,7 +1,7 @@
-"""Works out what a workbook's cell shows on screen, and rejects cells that show something other than they hold.
+"""Works out what a workbook's cell shows on screen, and rejects cells whose stored value differs from that.
 
-A number format (ECMA-376, 18.8.31) can round an amount or pad an id. Where money or an id depends on the difference,
-the line is rejected, and neither the shown nor the stored value is paid. This module does no I/O.
+A number format (ECMA-376, 18.8.31) can round an amount or pad an id with zeros. The user may then have meant either the
+shown or the stored value, so the line is rejected.
 """
 
 import operator
@@ -22,8 +22,8 @@ ERROR: Final = "shows an error"
 STRUCK: Final = "is struck through"
 MERGED: Final = "is merged with the cell above it"
 
-# A workbook refers to these built-in number formats only by their id. Their currency sign depends on the viewer's
-# locale, so it is ignored.
+# The built-in number formats by id, which workbooks use without defining them. Their currency signs are left out here,
+# because those depend on the viewer's locale.
 _BUILT_IN: Final = {
     **dict.fromkeys((1, 3, 5, 6, 37, 38, 41, 42), "0"),
     **dict.fromkeys((2, 4, 7, 8, 39, 40, 43, 44), "0.00"),
@@ -53,10 +53,10 @@ class CellStyle(NamedTuple):
 def styles_of(
     used: Iterable[tuple[int, int]], codes: Mapping[int, str], struck: Sequence[bool]
 ) -> dict[int, CellStyle]:
-    """Return, by index, the cell styles that have a number format or strikethrough.
+    """Return those cell styles of a workbook that have a number format or strikethrough, keyed by style index.
 
-    `used` has each style's number format id and font index. `codes` has the custom formats by id. `struck` says for
-    each font whether it is struck through.
+    `used` lists each style as (number format id, font index). `codes` has the workbook's custom number formats by id.
+    `struck` says for each font whether it is struck through.
     """
     styles = (CellStyle(codes.get(code, _BUILT_IN.get(code, "")), any(struck[font : font + 1])) for code, font in used)
     return {at: style for at, style in enumerate(styles) if style.is_struck or style.code not in ("", "General", "@")}
@@ -72,7 +72,7 @@ class SheetDisplay:
     codes: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
     # The displayed text of each cell, by column and then row, for files that store it instead of a format.
     texts: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
-    # The reason why a cell's value is not what a person sees there, by row and then column.
+    # By row and then column, the cells whose value cannot be trusted, each with a reason such as STRUCK or ERROR.
     flaws: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
 
     def style(self, row: int, column: int, style: CellStyle | None) -> None:
@@ -150,11 +150,11 @@ _DIGITS_NOISE: Final = Decimal("1e-14")
 
 
 class WorkbookCell(str):
-    """A string with the stored value of a workbook's cell, which also knows what the cell shows on screen."""
+    """A workbook cell's stored value as a string, with the text that the cell shows on screen in `shown`."""
 
     __slots__ = ("flaw", "shown")
     shown: str
-    # Why the value is not what a person sees, such as STRUCK or MERGED; "" if there is no such problem.
+    # Why the value cannot be trusted, such as STRUCK (struck through) or MERGED; "" if it can.
     flaw: str
 
     def __new__(cls, held: str, shown: str, flaw: str) -> Self:
@@ -164,15 +164,15 @@ class WorkbookCell(str):
 
 
 class NumberCell(WorkbookCell):
-    """A workbook cell that holds a number. Its value always has a decimal point, whatever mark is shown."""
+    """A workbook cell that stores a number. The string uses "." as its decimal separator, whatever the cell shows."""
 
     __slots__ = ()
 
 
 def without_noise(digits: str, places: int) -> str:
-    """Remove float noise from an amount: a spreadsheet computes 1050.10 - 1000 as 50.0999999999999.
+    """Round away floating-point error from an amount: a spreadsheet computes 1050.10 - 1000 as 50.0999999999999.
 
-    An amount that is further than such noise from a whole number of minor units is returned unchanged.
+    The amount is rounded to `places` decimals only if the difference is that tiny. Otherwise it is returned unchanged.
     """
     if len(digits.partition(".")[2]) <= places + 2:
         return digits
@@ -183,10 +183,9 @@ def without_noise(digits: str, places: int) -> str:
 
 
 def text_of(name: str, cell: str, *, is_amount: bool) -> str:
-    """Return the text to use from a cell in the column `name`. Raises LineError if the cell is not what it appears to
-    be.
+    """Return the text of a cell in the column `name`. Raises LineError if what the cell shows is misleading.
 
-    Only an amount stays a NumberCell. Everything else becomes a plain str, which can be encoded and sent.
+    An amount stays a NumberCell, for later checks. Any other cell becomes a plain str, which can be encoded and sent.
     """
     if not isinstance(cell, WorkbookCell):
         return cell
@@ -208,8 +207,7 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
 
 
 def check_amount(cell: NumberCell, amount: str, currency: str) -> None:
-    """Raise AmountError if the cell shows another amount or currency than the `amount` and `currency` that would be
-    paid."""
+    """Raise AmountError if the cell shows a different amount or currency from the one that would be paid."""
     parts = _PARTS(cell.shown)
     if cell.shown == cell or (parts is None and not Decimal(amount)):
         return

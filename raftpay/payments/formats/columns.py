@@ -1,10 +1,10 @@
 """Finds a table's header, and maps its columns to raftpay's own, such as `amount` and `credit_account`.
 
-Columns are matched by --map, by raftpay's names, and by the names that PayPal Payouts, Wise, Revolut, Stripe and
-payment lists in several languages use.
+A column is matched by the option --map, by raftpay's name for it, or by a name that other programs use. The known names
+come from PayPal Payouts, Wise, Revolut, Stripe and payment lists in several languages.
 
-Columns that are not used are still searched for a cell that suggests its line should not be paid now. --map and --set
-only say which columns are used. Only --ignore and --ignore-columns declare that the others do not matter.
+The remaining columns are searched for warning signs, such as the status "cancelled" or a future payment date. Only
+--ignore and --ignore-columns turn that search off.
 """
 
 import datetime
@@ -39,7 +39,7 @@ _CURRENCY: Final = _keys(
     "currency code, ccy, target currency, payment currency, Währung, Whg, devise, monnaie, moneda, divisa, "
     "币种, 货币, 币别"
 )
-# These are other programs' names for our columns. If a header has several names for one column, the first listed wins.
+# Other programs' names for raftpay's columns. If a header has several names for one column, the first listed is used.
 PAYMENT_ALIASES: Final = {
     "debit_account": _keys(
         "debtor account, debtor IBAN, payer account, payer IBAN, from account, source account, sender account, "
@@ -76,7 +76,7 @@ ACCOUNT_ALIASES: Final = {
     "reference": _keys("name, description, Bezeichnung, 户名, 姓名"),
     "overdraft_limit": _keys("overdraft, credit limit, Dispo, Kreditlimit, 透支额度"),
 }
-# These columns describe the payee or the route, and never change what is paid.
+# The names of columns that are ignored without asking. They describe the payee or the bank, not what is paid.
 HARMLESS_COLUMNS: Final = frozenset(
     _keys(
         "name, first name, last name, recipient name, payee name, beneficiary name, account holder, recipient type, "
@@ -89,7 +89,7 @@ HARMLESS_COLUMNS: Final = frozenset(
         "身份证号, 手机号, reference number"
     )
 )
-# These columns occur only in bank statements, which list payments that have already been made.
+# The names of columns that reveal a bank statement. Its payments were already made, and must not be paid again.
 STATEMENT_COLUMNS: Final = frozenset(
     _keys(
         "balance, running balance, balance after, status, date completed, completed date, date completed (UTC), "
@@ -98,10 +98,10 @@ STATEMENT_COLUMNS: Final = frozenset(
         "交易时间, 交易状态, 借贷标志, 收/支"
     )
 )
-# Matches the names of columns that schedule a payment. `pay` pays at once, so the user must agree to ignore them.
+# Matches column names like "due date". raftpay cannot schedule payments, so the user must ignore them explicitly.
 SCHEDULE_COLUMN: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
-# PAY_DAY_COLUMN matches the names of columns that may hold the day of payment. STATUS_COLUMN matches those that may
-# mark some lines as not to be paid.
+# PAY_DAY_COLUMN matches the names of columns that may contain a payment date. STATUS_COLUMN matches the names of
+# columns whose values may exclude some lines from payment, such as "status" or "paid".
 PAY_DAY_COLUMN: Final = re.compile(
     "^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放"
 )
@@ -149,7 +149,7 @@ PAYPAL_COLUMNS: Final = (
 )
 
 
-# At most this many non-empty rows, such as titles, may stand above the header.
+# The header is searched for below at most this many non-empty rows, such as titles.
 TITLE_ROWS_MAX: Final = 50
 COLUMNS_MAX: Final = 1000
 MINOR: Final = "amount_minor"
@@ -163,8 +163,7 @@ _OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORE
 
 @dataclass(slots=True)
 class ColumnMapping:
-    """A candidate for a table's header row, and the mapping from raftpay's columns to the table's that follows
-    from it."""
+    """A row that may be the table's header, with the position that it gives to each of raftpay's columns."""
 
     # All rows of the table.
     rows: Iterable[TableRow]
@@ -176,11 +175,11 @@ class ColumnMapping:
     # The rows above the header.
     titles: Sequence[TableRow] = ()
     problem: str = ""
-    # Maps each of our columns to its index in a row.
+    # Maps raftpay's name for a column, such as "amount", to the column's index in a row.
     places: dict[str, int] = field(default_factory=dict)
     # Maps a column to the value that --set gives it on every line.
     values: dict[str, str] = field(default_factory=dict)
-    # The names of the columns that could each be the amount, if there are several.
+    # If several columns could be the amount, their names. The user then has to choose one.
     amount_candidates: list[str] = field(default_factory=list)
     # The currency that the amount column's name states, as in "Amount (EUR)".
     unit: str = ""
@@ -190,7 +189,7 @@ class ColumnMapping:
 
     @property
     def amount(self) -> str:
-        """The name of our column that holds money in this table: `amount`, `amount_minor` or `overdraft_limit`."""
+        """The name of the column with money in this table: `amount`, `amount_minor` or `overdraft_limit`."""
         return next((name for name in (MINOR, "overdraft_limit") if name in self.places), "amount")
 
     @property
@@ -200,7 +199,7 @@ class ColumnMapping:
 
     @property
     def is_likely(self) -> bool:
-        """Whether the row is probably a header, because it lacks at most the payer and the currency."""
+        """Whether the row is probably a header: it names all required columns, except perhaps payer and currency."""
         return bool(self.places) and set(self.missing) <= {"debit_account", "currency"}
 
     @property
@@ -231,19 +230,22 @@ def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> Co
 
 
 def _has_number(columns: ColumnMapping) -> bool:
-    """Return whether the row has a number in place of the amount column's name, and so is not a header."""
+    """Return whether the supposed header has a number in the amount column, which shows that it is a data row."""
     place = columns.places.get(columns.amount)
     return place is not None and notation.split_amount(columns.names[place]) is not None
 
 
 def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
-    """Return column names for a table whose first row is data, if --map or PayPal's format gives the order; else []."""
+    """Return column names for a table without a header, or [] if the first row, `cells`, seems to be a header.
+
+    A table can do without a header only if --map gives column numbers, or if it is in PayPal's format.
+    """
     numbers = [f"column {number}" for number in range(1, len(cells) + 1)]
     given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
     if given and all(place.isdecimal() for place in given.values()):
         found = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
         cell = found.get("amount") or found.get(MINOR) or found.get("currency", "")
-        # A first line whose amount is mistyped, missing or a spreadsheet's #REF! must not be mistaken for a header.
+        # Accept even a mistyped amount or an error like #REF! as data, or that payment would be skipped as a header.
         is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or notation.currencies_of(cell)
         is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
         return numbers if is_amount or is_account or notation.currencies_of(found.get("currency", "")) else []
@@ -266,7 +268,7 @@ def _check_options(form: Form, options: PayOptions) -> None:
 
 
 def _match(columns: ColumnMapping, options: PayOptions) -> None:
-    """Map our columns to the header's: first by --map, then by our own names, then by other programs' names."""
+    """Find each of raftpay's columns in the header: first by --map, then by its own name, then by its aliases."""
     layout, places, form = options.layout, columns.places, columns.form
     keys = [column_key(_OPTIONAL.sub("", name)) for name in columns.names]
     exact = [name.strip().lower() for name in columns.names]
@@ -298,8 +300,8 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
     units = _strip_units(columns.names, keys, aliases)
     for name in dict.fromkeys([*_known(form), *aliases]):
-        # Aliases are not applied if the header uses our own names. Earlier releases treated its other columns as
-        # unknown, and --ignore-columns must still ignore them.
+        # If the header has all of raftpay's own column names, aliases are not used. Earlier releases ignored the other
+        # columns of such a file with --ignore-columns, and the same command must still pay the same.
         is_open = not columns.is_documented and (name not in layout.set or name == "currency")
         wanted = dict.fromkeys((column_key(name), *(aliases.get(name, ()) if is_open else ())))
         if name in _known(form) or is_open:
@@ -309,15 +311,14 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
 
 
 def _name_and_unit(name: str) -> tuple[str, str]:
-    """Split a name like "Amount (EUR)" into name and currency. Other brackets stay: "Amount (cents)" is not the
-    amount."""
+    """Split "Amount (EUR)" into ("Amount", "EUR"). A name without a currency, like "Amount (cents)", is kept whole."""
     found = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
     unit = found and (found[2] or found[3])
     return (found[1], unit) if found and unit and notation.currencies_of(unit) else (name, "")
 
 
 def _strip_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
-    """Change `keys` so that "Amount (EUR)" matches like "Amount". Return the removed currencies by column index."""
+    """Remove the currency from amount columns like "Amount (EUR)" in `keys`, and return the currencies by index."""
     units = {}
     for place, name in enumerate(names):
         bare, unit = _name_and_unit(name)
@@ -327,7 +328,7 @@ def _strip_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple
 
 
 def check_header(columns: ColumnMapping, options: PayOptions) -> None:
-    """Raise ConfigError if the header cannot be used. The currency may be missing, because the amounts may state it."""
+    """Raise ConfigError if the header is unusable. It may lack a currency, since amounts like €5 can give one."""
     form, layout = columns.form, options.layout
     where = f"{options.path}, line {columns.line or 1}"
     if columns.problem:
@@ -381,10 +382,10 @@ def _listed(columns: ColumnMapping) -> str:
 
 
 def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: PayOptions, where: str) -> None:
-    """Raise ConfigError for an unknown column, since ignoring a misspelt `pending` would change what is paid."""
+    """Raise ConfigError for an unknown column. It may be a misspelt name such as `pendng`, whose values matter."""
     form = columns.form
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
-    # With --map and without --ignore, most other columns are judged by their cells instead, in `check_unused_cells`.
+    # With --map alone, unknown names are mostly accepted, and `check_unused_cells` inspects their cells instead.
     is_mapped = options.layout.map and not options.layout.ignore
     for name in unused:
         its = column_key(_OPTIONAL.sub("", name))
@@ -409,7 +410,7 @@ _NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
 
 
 def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
-    """Raise ConfigError if a cell in an unused column, such as "cancelled", speaks against paying its line now."""
+    """Raise ConfigError if an unused column has a cell, such as "cancelled", that suggests not paying its line now."""
     waived = HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
     names = {at: column_key(name) for at, name in enumerate(columns.names) if name.strip() in columns.unused}
     names = {at: name for at, name in names.items() if name not in waived and at not in columns.places.values()}
@@ -430,9 +431,9 @@ def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options
 
 
 def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: datetime.date) -> str:
-    """Return why this cell of an unused column speaks against paying its line, as the end of a sentence, or "".
+    """Return why a cell of an unused column suggests not paying its line, or "" if it does not.
 
-    `name` is the column's normalised name, and `first` is its cell in the first line.
+    The result continues the error message. `name` is the column's normalised name, and `first` its first data cell.
     """
     if cell.casefold() in NOT_TO_PAY:
         return ", which speaks against paying the line"
@@ -452,7 +453,7 @@ def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: 
 
 
 def _is_future_date(cell: str, today: datetime.date) -> bool:
-    """Return whether the cell is a date after today. With slashes, it must be so as day/month and as month/day."""
+    """Return whether the cell is a date after today. An ambiguous date like 02/03/2026 must be so in both readings."""
     found = _DATE(cell)
     if found is None:
         return False

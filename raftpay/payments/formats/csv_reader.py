@@ -1,13 +1,12 @@
 """Detects the encoding of a CSV file (RFC 4180), and reads its records with their line numbers, in little memory.
 
-A byte order mark decides the encoding, and then valid UTF-8. Any other encoding is accepted only if the text reads as
-words in that encoding and in no other. Statistical detectors are not used, because they always answer, even for the
-three umlauts of a payroll. Only references and headers depend on the encoding: ids, accounts and digits are ASCII.
+A byte order mark decides the encoding. Without one, a file that is valid UTF-8 is read as UTF-8. Another encoding is
+accepted only if it alone turns the bytes into plausible words. Statistical detectors are not used, because they guess
+even from a handful of characters. A wrong encoding can affect only references and headers, as all else is ASCII.
 
-The csv module alone would not do, for two reasons. After an error it continues on the next line, and would read the
-inside of an open quoted field as separate lines, so a payee could smuggle a payment into a reference. Here a record
-ends only where its quotes say so, and a damaged record is reported as a whole. Also, a bad byte must cost only its own
-line, not the file.
+Python's csv module is not enough, for two reasons. First, after an error it resumes on the next line, even inside a
+quoted field, so text in a reference could be read as a payment. Here a record ends only where its quotes say so.
+Second, an invalid byte should make only its own line malformed, not the whole file.
 """
 
 import codecs
@@ -49,7 +48,7 @@ def _is_latin(text: str, alphabets: tuple[str, ...]) -> bool:
             return False
         if own and len(word) > 1 and not re.search("[a-zA-Z]", word) and not word.islower():
             return False
-        # An accented capital inside a word shows a wrong encoding: März from a Mac reads as MŠrz in Windows-1252.
+        # An accented capital inside a word means the encoding is wrong, as when "März" is decoded as "MŠrz".
         if any(each.isupper() and not each.isascii() for each in word[1:]) and not word.replace("ß", "").isupper():
             return False
     others = set("".join(_NON_ASCII.findall(_WORD.sub("", text))))
@@ -65,9 +64,9 @@ def _is_cyrillic(text: str) -> bool:
 
 
 def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
-    """Return a test of whether most of a text's characters are everyday ones in an East Asian encoding.
+    """Return a function that tests whether a text consists mostly of the common characters of an East Asian encoding.
 
-    Each of these encodings keeps its everyday characters in one range of bytes, which `pattern` matches.
+    `pattern` matches the byte ranges in which that encoding has its common characters.
     """
 
     def test(text: str) -> bool:
@@ -78,7 +77,7 @@ def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
     return test
 
 
-# Each row has an encoding, a test for plausible text, and the currencies that favour it if several encodings pass.
+# The encodings to try. Each has a test for plausible text, and the currencies whose presence decides a tie for it.
 _CANDIDATES: Final[tuple[tuple[str, Callable[[str], bool], bytes], ...]] = (
     ("Windows-1252", lambda text: _is_latin(text, _WESTERN), b"EUR|USD|GBP|CHF|SEK|NOK|DKK|BRL|CAD|MXN"),
     ("Windows-1250", lambda text: _is_latin(text, _CENTRAL), b"PLN|CZK|HUF|RON"),
@@ -124,7 +123,7 @@ def _readings(sample: bytes, head: bytes) -> dict[str, str]:
     readings, favoured = dict[str, str](), dict[str, str]()
     for encoding, test, currencies in _CANDIDATES:
         text = _try_decode(sample, encoding)
-        # The encodings that list no currency are rare today, so they are skipped once a currency favours another one.
+        # The last candidates list no currency and are rare today. Skip them once a currency points to another encoding.
         if text is not None and (currencies or not favoured) and test(text):
             readings[encoding] = text
             if currencies and re.search(rb"\b(?:%b)\b" % currencies, head, re.IGNORECASE):
@@ -150,8 +149,8 @@ def _is_utf8(file: BinaryIO) -> bool:
     try:
         for piece in _pieces(file):
             decoder.decode(piece)
-        # A file that is cut off two or more bytes into a character is still UTF-8. A single last byte could be any
-        # encoding.
+        # The file may end in an incomplete character. One leftover byte may be a letter of another encoding, but two or
+        # more indicate truncated UTF-8.
         return len(decoder.getstate()[0]) != 1
     except UnicodeDecodeError:
         return False
@@ -169,9 +168,9 @@ def _sample(file: BinaryIO) -> list[bytes]:
     return list(cells)[:_SAMPLE_MAX]
 
 
-# A record may have this many characters; a payment takes some 200. A longer one is skipped as damaged, unbuffered.
+# The most characters in a CSV record; a typical payment has 200. A longer record is rejected without being stored.
 RECORD_MAX: Final = 64 * 1024
-# A file that has a longer line than this is refused as not being a table.
+# If any line has more characters than this, the whole file is refused, because it cannot be a table.
 LINE_MAX: Final = 256 * 1024
 _PIECE_BYTES: Final = 64 * 1024
 
@@ -188,7 +187,7 @@ class TableRow(NamedTuple):
     fields: list[str]
     # Why the row is unusable, or "".
     problem: str = ""
-    # The row's last character if the file ends there without a line break, or else "".
+    # If this is the last row and the file does not end with a line break, the row's last character. Otherwise "".
     tail: str = ""
 
 
@@ -224,7 +223,7 @@ class CsvReader:
         """Parse a record that has quotes or bad bytes, reading lines until its quotes close."""
         last, size, is_open = first, len(text), '"' in text and not quotes.closed.fullmatch(text)
         while is_open and (following := next(lines, None)):
-            # `_lines` may have skipped empty lines, which belong to the quoted field.
+            # `_lines` can omit empty lines. Count them here, because they are part of the quoted field.
             skipped = following[0] - last - 1
             size += len(end) * (1 + skipped) + len(following[1])
             if size <= RECORD_MAX:
@@ -293,7 +292,7 @@ class CsvReader:
             position += len(data)
 
 
-# A physical line is its number, its text, its line break, and whether splitting it at the separator is enough.
+# One line of the file as (number, text, line break, is simple). A simple line can be parsed by `str.split`.
 _Line = tuple[int, str, str, bool]
 
 
@@ -303,7 +302,7 @@ class _Quotes:
     def __init__(self, separator: str, *, is_plain: bool) -> None:
         mark, pad = re.escape(separator), "" if is_plain else " *"
         field = rf'(?:{pad}"{_INSIDE}"(?!")|(?!{pad}"))[^{mark}]*'
-        # Matches a line that starts a record and ends outside of quotes.
+        # Matches a line that is a complete record, because every quote that it opens is closed.
         self.closed = re.compile(rf"{field}(?:{mark}{field})*")
         # Finds spaces between a quote and a separator.
         self.padded = re.compile(rf'(?:^|{mark}) +"|" +(?:{mark}|$)')

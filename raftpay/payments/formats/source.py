@@ -14,11 +14,11 @@ class LineSource(ABC):
 
     # Whether the file gives every payment an id.
     has_ids = False
-    # Whether this is an ISO 20022 message. It is validated as a whole, so its rejected lines do not stop the others.
+    # Whether the file is an ISO 20022 message. If so, rejected lines never keep the other lines from being sent.
     is_message = False
-    # This is added to a line's number to make its id, if the file has a payment on line 1.
+    # This is added to each line number in generated ids. It is 1 for a table without a header, so ids start at 2.
     shift = 0
-    # Whether `legacy_reading` may find other text in some line. This is known only after a `read`.
+    # Whether the parser of release 0.2.0 (`legacy_reading`) may read some line differently. Valid after `read`.
     is_read_differently = False
 
     def __init__(self, copy: FileCopy, options: PayOptions) -> None:
@@ -26,9 +26,9 @@ class LineSource(ABC):
         self.options = options
         # The file's name may be in another encoding than the system's, so undecodable bytes are escaped.
         self.name = options.path.name.encode(errors="backslashreplace").decode()
-        # The register recognises a file by this digest of its bytes, or else by `name`.
+        # The digest by which the ledger's records recognise this file when it is sent again.
         self.content = copy.content
-        # No line has a higher number than this. Ids derive from line numbers, and the first payment has 2 or more.
+        # An upper bound for the line numbers in this file's generated ids, which start at 2.
         self.lines = copy.lines
         # A few phrases that tell the user how the file was interpreted.
         self.understood: list[str] = []

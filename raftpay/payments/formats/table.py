@@ -1,8 +1,8 @@
-"""Reads a table of payments or accounts as people save it, from CSV or a workbook: a header, and one row for each.
+"""Reads payments or accounts from a CSV file or a workbook, in the many layouts in which people save such tables.
 
-The table's conventions are decided from the whole file. Each row is then converted to raftpay's documented format,
-which forms.py validates. Anything that could change an amount or lose a payment makes the line malformed, or refuses
-the file.
+Conventions such as the decimal separator are detected from the whole file. Each row is then converted to raftpay's
+documented format, which forms.py validates. If there is any doubt about an amount, or a payment could be lost, the line
+is reported as malformed or the file is refused.
 """
 
 import copy as copying
@@ -57,7 +57,7 @@ def open_text(copy: FileCopy, options: PayOptions) -> "TableSource":
 class TableSource(LineSource):
     """Reads payments or accounts from a table.
 
-    `tables` are the possible ways to split the file into rows. The one with the best header is used.
+    `tables` has the file's rows once for each possible field separator. The one with the best header is used.
     """
 
     def __init__(self, copy: FileCopy, options: PayOptions, tables: Sequence[Iterable[TableRow]]) -> None:
@@ -83,7 +83,7 @@ class TableSource(LineSource):
             self.content = digest(copy.content + options.layout.meaning)
         self.is_read_differently = bool(options.layout.meaning) or any(map(is_metadata_column, columns.places))
         if copy.is_pipe:
-            # A pipe has no file name, so name it after its first row. A truncated or extended copy is then recognised.
+            # A pipe has no file name, so derive one from its first data row. A later, longer copy gets the same name.
             self.name = "pipe-" + digest(ascii(next(self._rows(), survey.last).fields))[:8]
         self._check_titles()
         self._check_end()
@@ -141,7 +141,7 @@ class TableSource(LineSource):
                     raise malformed(_SUBTOTAL)
                 if _SUSPECT("".join(cells)):
                     self._unescape(fields, cells)
-                # Skip the conversion for the most frequent row: one in the documented format, in a currency with cents.
+                # For speed, skip the conversion if the row is already in raftpay's format, as most rows are.
                 if not (is_plain and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
                     self._normalise(fields, cells)
                 yield line, form.event(fields, line)
@@ -157,15 +157,15 @@ class TableSource(LineSource):
         return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not (is_spaced or is_float)
 
     def _fit_to_header(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
-        """Pad or trim a row to the header's width. Raises LineError unless only empty trailing cells are affected."""
+        """Pad or trim a row to the header's width. Raises LineError if that could lose or misplace a value."""
         if problem:
             raise malformed(problem)
         columns, width = self._columns, len(self._columns.names)
         omitted = {name for name, place in columns.places.items() if place >= len(cells)}
         is_short = bool(omitted & {*columns.form.required, "id", MINOR}) and columns.line > 0
-        # If the last cell looks like a flag, the missing cell may be an earlier one, and a hold would become a payment.
+        # A short row that ends in "true" probably lacks an earlier cell. Padding it could turn a hold into a payment.
         is_short |= bool(omitted & {"pending", "flags", "overdraft_limit"}) and self._is_misplaced(cells[-1])
-        # A stray separator may have pushed text into the optional columns after it.
+        # A row that is too long may have an unquoted separator, which shifts text into columns such as `code`.
         is_pushed = len(cells) > width and len(self._survey.widths) > 1 and bool(columns.places.keys() & _SETTINGS)
         if is_short or is_pushed or "".join(cells[width:]).strip() or (self._is_plain and len(cells) != width):
             mark = self._text.separator if self._text else ","
@@ -228,7 +228,7 @@ class TableSource(LineSource):
         fields["amount" if columns.amount == MINOR else columns.amount] = cell
 
     def _tidy(self, fields: dict[str, str], amount: str) -> None:
-        # If other cells have a space after the separator, the space before the reference is padding too.
+        # Strip the reference's leading space only if other cells have one too, as in a file with ", " separators.
         reference = fields.get("reference", "")
         if reference.startswith(" ") and any(fields.get(name, "").startswith(" ") for name in ("currency", *_IDS)):
             fields["reference"], self.is_read_differently = reference.strip(), True
@@ -236,7 +236,7 @@ class TableSource(LineSource):
             if _IBAN.fullmatch(fields.get(name, "").strip()):
                 fields[name] = fields[name].replace(" ", "")
         for name in ("code", "timeout_s"):
-            # pandas writes whole numbers like 7.0 in a column that has empty cells.
+            # Accept 7.0 for 7, because pandas writes integers that way in a column that has empty cells.
             if name in fields:
                 fields[name] = fields[name].strip().removesuffix(".0")
         if "currency" in fields:
@@ -257,7 +257,7 @@ class TableSource(LineSource):
             raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
 
     def _check_titles(self) -> None:
-        """Raise ConfigError if a row above the header looks like data, as after sorting a file with its header."""
+        """Raise ConfigError if a row above the header looks like data, which happens when the header is sorted too."""
         places = self._columns.places
         needed = [place for name, place in places.items() if name in (*self._columns.form.required, MINOR)]
         probe_place = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
@@ -273,7 +273,7 @@ class TableSource(LineSource):
                 )
 
     def _check_end(self) -> None:
-        """Raise ConfigError if the last line has no line break and may be cut short, as in an unfinished upload."""
+        """Raise ConfigError if the file may be truncated: it has no final line break, and its last field may be cut."""
         line, cells, _, tail = self._survey.last
         if not tail or self.options.layout.complete or self.options.is_lenient or self._survey.skipped_rows.get(line):
             return

@@ -36,7 +36,7 @@ def is_workbook(head: bytes) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Sheet:
-    """One sheet of a parsed workbook, whose rows are lines of JSON in `file` from the offset `start` on."""
+    """One sheet of a parsed workbook. Its rows are stored as lines of JSON in `file`, from the offset `start` on."""
 
     file: BinaryIO
     start: int
@@ -101,7 +101,7 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
 
 
 def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
-    """Return whether the sheet continues another one's table: it has payments in the same columns, and no header."""
+    """Return whether the sheet has payments in the positions that `columns` found on another sheet."""
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
     rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
     return any(
@@ -110,9 +110,9 @@ def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
 
 
 def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> list[str]:
-    """Raise ConfigError for hidden rows, hidden columns or uncalculated formulas, which the user cannot have seen.
+    """Raise ConfigError for hidden rows, hidden columns or uncalculated formulas, whose values the user has not seen.
 
-    If --hidden has said what to do with them, return notes that tell the user what was done.
+    The option --hidden allows hidden rows and columns. The result then has notes for the user on how they were treated.
     """
     choice, lines = options.layout.hidden, list[str]()
     for (line, fields, _, _), is_hidden in sheet.rows():
@@ -171,7 +171,7 @@ def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
 
 
 def _unpacked_size(copy: FileCopy, name: str) -> int:
-    """Return the uncompressed size that the file declares. If it lies, the parser's memory limit still applies."""
+    """Return the uncompressed size that the zip file declares. If that is false, the parser's memory limit stops it."""
     if copy.size > UNPACKED_BYTES_MAX or copy.file.read(len(_ZIP)) != _ZIP:
         return copy.size
     try:

@@ -1,8 +1,10 @@
 """A program that reads a workbook on stdin and writes its sheets to stdout as lines of JSON.
 
-Each sheet is a JSON object, followed by [row number, is hidden, cells] for each non-empty row. A cell is its text, or
-else [is a number, stored value, shown text, flaw]. workbook.py runs this in a separate process, because the calamine
-library holds a sheet in memory as a rectangle: two cells in opposite corners would exhaust the memory.
+Each sheet is a JSON object, followed by [row number, is hidden, cells] for each non-empty row. A cell is either its
+text or [is a number, stored value, shown text, problem].
+
+It runs as a separate process with a memory limit, because the calamine library allocates a sheet as a full rectangle. A
+sheet with just two cells in opposite corners would exhaust the memory.
 """
 
 import contextlib
@@ -45,8 +47,7 @@ def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str
 def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: SheetDisplay) -> None:
     """Write a sheet's non-empty rows to stdout as JSON.
 
-    calamine reports an uncalculated formula as an empty cell, possibly outside its rectangle, so rows are padded to
-    include it.
+    calamine omits or blanks the cells with uncalculated formulas, so rows are padded to include those cells.
     """
     for number, (found, _) in enumerate(zip_longest(rows, range(max(display.flaws, default=-1) + 1))):
         row, flaws = found or (), display.flaws.get(number, {})
@@ -57,9 +58,9 @@ def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: Sh
 
 
 def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
-    """Return the workbook with error cells such as #N/A turned into text.
+    """Return the workbook with error cells such as #N/A turned into text, so that their lines are rejected.
 
-    calamine reads them as empty, which would silently mean "no overdraft limit" or "not a hold".
+    calamine would read them as empty, and an empty cell is valid in optional columns such as `overdraft_limit`.
     """
     if zipfile.is_zipfile(file):
         with zipfile.ZipFile(file) as archive:

@@ -71,7 +71,7 @@ class WorkbookPackage:
 def read_xlsx(package: WorkbookPackage) -> list[SheetDisplay]:
     links, book = package.links(package.book), list(package.events(package.book))
     styles = _xlsx_styles(package.events(links.get("styles", "xl/styles.xml")))
-    # Libraries that cannot calculate store 0 for every formula, and leave the work to whoever opens the file.
+    # A program that cannot calculate formulas stores 0 as their result and sets this flag to request recalculation.
     is_stale = any(name == "calcPr" and found.get("fullCalcOnLoad") in _TRUE for name, found in book)
     ids = [value for name, found in book if name == "sheet" for key, value in found.items() if key.endswith(":id")]
     return [_xlsx_sheet(package.events(links.get(each, "")), styles, is_stale=is_stale) for each in ids]
@@ -131,7 +131,7 @@ def _column(letters: str) -> int:
 
 
 def _parts(events: Iterator[_Event], end: str) -> dict[str, str]:
-    """Consume the XML events up to the tag `end`, and return the text of each child element of the cell by its name."""
+    """Consume the XML events of one cell, up to its closing tag `end`. Return each child element's text by name."""
     parts, child, depth = dict[str, str](), "", 0
     for name, found in events:
         if not name:
@@ -333,7 +333,7 @@ def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
         elif kind == _Xlsb.FORMAT:
             codes[unpack_from("<H", body)[0]] = _wide(body, 2)
         elif kind == _Xlsb.BEGIN_CELL_XFS:
-            # The XF records before this point belong to named styles, not to cells.
+            # Only the styles from here on are cell styles. Discard the earlier ones, which define named styles.
             used.clear()
         elif kind == _Xlsb.XF:
             used.append(unpack_from("<2xHH", body))

@@ -1,6 +1,6 @@
-"""Writes an account statement as ISO 20022 camt.053.001.08, in pieces: the head, an entry for each transfer, the tail.
+"""Writes an account statement as an ISO 20022 camt.053.001.08 document, piece by piece.
 
-Each entry has exactly one TxDtls of the same amount, because accounting programs misread batch entries.
+Each transfer gets its own entry (Ntry), because accounting programs misread entries that combine several transactions.
 """
 
 import json
@@ -33,9 +33,8 @@ _INFORMATION_LENGTH_MAX: Final = 500
 async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncGenerator[bytes]:
     """Yield an account's statement as camt.053.001.08 in UTF-8, one page of transfers at a time.
 
-    Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,
-    and if the lines do not add up to the closing balance, the closing tags are left out, so that no reader accepts the
-    document.
+    Raises ConfigError if ISO 20022 cannot express the currency (before yielding anything) or an amount. The closing
+    tags are yielded only if the entries add up to the closing balance, so any error leaves XML that no reader accepts.
     """
     clock = await client.clock()
     if not period.days:
@@ -52,14 +51,14 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
 def camt_head(found: StatementState, units: Units = NO_UNITS, *, now_ns: int = 0) -> str:
     """Return the start of a camt.053 document, up to and including the opening and closing balances.
 
-    A period without limits runs from the opening of the account until now; by value date it runs from 1970. `now_ns` is
-    the ledger's time; without it, this machine's clock is used. Raises ConfigError if ISO 20022 cannot express the
-    currency or a balance.
+    If the period has no start, it begins when the account was opened, or in 1970 for a statement by value date. If it
+    has no end, it ends at the ledger time `now_ns`, which defaults to this machine's time. Raises ConfigError if ISO
+    20022 cannot express the currency or a balance.
     """
     account, period, now_ns = found.account, found.period, now_ns or time.time_ns()
     if (period.first, period.last) == (_ALWAYS.first, _ALWAYS.last):
-        # No date was given that implies a time zone, so use the ledger's. In UTC, an entry could be dated after the
-        # closing balance.
+        # An unlimited period implies no time zone, so use the ledger's. With UTC, the closing balance could get an
+        # earlier date than the last entry.
         zone = timezone(timedelta(minutes=period.offset_minutes))
         period = replace(period, zones=(zone, zone))
     last = min(period.last, max(now_ns, found.closing.timestamp))
@@ -93,7 +92,7 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
     day = period.value_date(transfer) or time[:10]
     amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
     is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
-    # A reversal is shown with the parties of the original payment: whoever paid then stays the debtor.
+    # A reversal is shown with the debtor and creditor of the original payment, so its two accounts are swapped.
     debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
     family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
     own = optional("AcctSvcrRef", short_id(transfer.id))
@@ -118,7 +117,7 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
 
 
 def _further_metadata(metadata: dict[str, str]) -> str:
-    """Return, as a JSON object, as many as fit of the metadata pairs that have no XML element of their own."""
+    """Return the metadata that has no XML element of its own as a JSON object. Pairs that do not fit are left out."""
     shown, text = dict[str, str](), ""
     for key, value in metadata.items():
         if (key == values.END_TO_END_ID and len(value) <= values.ID_LENGTH_MAX) or (

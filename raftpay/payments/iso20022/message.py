@@ -1,15 +1,15 @@
 """Validates an ISO 20022 message and turns its payments into transfers.
 
-Any error refuses the whole message, so read it to the end before paying. Ids derive from the message alone, so they are
-the same on every machine and through every gateway:
+Any error refuses the whole message, so callers must read it to the end before paying. The transfers' ids are derived
+from the message alone, so they are the same on every machine and through every gateway:
 
     pain.001    iso:ACCOUNT:DIGEST:N    its first debtor account, the digest of its MsgId, the payment's number
     pacs.008    the UETR, or else tx:DIGEST of the debtor's bank and TxId
     pacs.004    return:DIGEST of the original payment and RtrId
 
-The ids inside a pain.001 are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
+A pain.001's own payment ids are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
 
-If a payment can expire, its transfer carries the expiry time in `timestamp`. `submission.send` checks and removes it.
+If a payment can expire, its transfer carries the expiry time in `timestamp` until `submission.send` removes it.
 """
 
 import datetime
@@ -42,9 +42,9 @@ from raftpay.payments.iso20022.xml_parser import (
 )
 from raftpay.protocol import LedgerClock
 
-# A message may have this many payments, because a payment's number has to fit into its id.
+# The most payments in one message. A payment's number is part of its id, which has room for eight digits.
 PAYMENTS_MAX: Final = 99_999_999
-# A MsgId is recorded under at most this many of a message's debtor accounts, since all records are written atomically.
+# A message's MsgId is recorded once for each debtor account, up to this many, so that the records fit into one request.
 DEBTORS_MAX: Final = 1000
 ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
@@ -98,9 +98,9 @@ def message_digest(kind: str, message_id: str) -> str:
 
 
 class IsoMessage:
-    """Reads one ISO 20022 message, once. The attributes are complete when `read` has ended.
+    """Parses and validates one ISO 20022 message. Call `read` once; the attributes are complete when it has ended.
 
-    `clock` decides which payments are due, and gives the time zone of dates.
+    `clock` gives the current time, which decides whether a payment is due, and the time zone of dates.
     """
 
     def __init__(self, clock: LedgerClock) -> None:
@@ -108,7 +108,7 @@ class IsoMessage:
         self.parser = MessageParser()
         # The first DEBTORS_MAX accounts that the message debits.
         self.debtors: dict[str, None] = {}
-        # The first DEBTORS_MAX returns of a pacs.004. Only the ledger knows which accounts they debit.
+        # The first DEBTORS_MAX payment returns of a pacs.004 message. They are kept to look up the accounts they debit.
         self.returns: list[Transfer] = []
         # The ids under which the ledger records the message's MsgId.
         self.record_ids: list[str] = []
@@ -117,11 +117,11 @@ class IsoMessage:
         self._now, self._zone = clock.now, clock.zone
         self._created = self._now
         self._digest = ""
-        # A running hash of the payments, which ignores formatting, dates, and the UETRs of a pain.001.
+        # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
         self._content = blake2b(digest_size=16)
         self._all, self._block = _Tally(), _Tally()
         self._block_number = 0
-        # The id, the debtor account and the due date that all payments of the current PmtInf block share.
+        # The current PmtInf block's id, debtor account and future due date, which apply to all its payments.
         self._shared = ("", "", "")
         self._repeats = _Repeats()
 
@@ -183,7 +183,6 @@ class IsoMessage:
     def _end_block(self, part: MessagePart) -> None:
         if not self._block.count:
             raise MessageError("FF01", "it has no payment: expected at least one CdtTrfTxInf")
-        # Skip the check if the block declares no count or sum, as most blocks with a single payment do.
         if "NbOfTxs" in part.block or "CtrlSum" in part.block:
             self._block.check(part.block, count="NbOfTxs", total="CtrlSum")
         self._block = _Tally()
@@ -234,8 +233,8 @@ class IsoMessage:
         self.day = max(self.day, day[: len(_AT_ONCE)])
         self._block_number += 1
         if self._is_new_debtor(debtor):
-            # Record the MsgId under every debtor, so that the message resent without its first block cannot pay the
-            # others again.
+            # Record the MsgId under each debtor account. Payment ids contain the first debtor, so a resent message
+            # without its first block gets new ids, and only these records stop it from paying again.
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
 
     def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
@@ -261,7 +260,7 @@ class IsoMessage:
                 "nothing identifies the original payment: expected OrgnlUETR, or OrgnlTxId and the debtor's bank, or "
                 "OrgnlMsgId and OrgnlEndToEndId",
             )
-        # This placeholder matches no transfer, so submission.py will search for the original by its metadata.
+        # Without an id for the original payment, use a placeholder. submission.py then finds it by its metadata.
         target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
         if not self.record_ids:
             sender = read_agent(header, "GrpHdr/InstgAgt") or target
@@ -305,10 +304,10 @@ class IsoMessage:
         return self._due(header, "GrpHdr/IntrBkSttlmDt") if "GrpHdr/IntrBkSttlmDt" in header else ""
 
     def _due(self, fields: Fields, path: str) -> str:
-        """Return the date at `path` if it is still in the future, or else "". Raises MessageError if it is over a year
-        old.
+        """Return the date at `path` if it is in the future, or else "".
 
-        The age is measured from the message's creation time, so that resending the message gives the same result.
+        Raises MessageError if the date is more than a year before the message's creation time. Comparing with that time
+        instead of today gives the same result whenever the message is resent.
         """
         time = values.read_time(fields, path, self._zone)
         if self._created - time > _LATE_MAX and not fields[path].startswith(_AT_ONCE):
@@ -355,9 +354,9 @@ def _identity(kind: str, transfer: Transfer, names: PaymentIdentifiers) -> str:
 
 
 class _Repeats:
-    """Detects payments that are in a message twice, storing 8 bytes for each.
+    """Detects payments that occur twice in a message, using 8 bytes of memory for each payment.
 
-    Some programs give all payments the same EndToEndId. That is accepted as long as the payments differ.
+    Some programs give all payments the same EndToEndId. That is accepted as long as the payments' contents differ.
     """
 
     def __init__(self) -> None:
@@ -367,7 +366,7 @@ class _Repeats:
         self._constant_count = 0
 
     def see(self, identity: str, what: str) -> None:
-        """Add a payment by its identifier. `what` is its content, or "" if the identifier alone must be unique."""
+        """Add a payment by its identifier. Its content `what` is compared instead while all identifiers are equal."""
         if not identity:
             return
         if self._constant is None or self._constant == identity:
@@ -385,7 +384,7 @@ class _Repeats:
 
 
 def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdentifiers]]) -> None:
-    """Raise a MessageError naming the first two payments with one identifier. Return if only hashes collided."""
+    """Raise MessageError for the first two payments with the same identifier. Return normally if there are none."""
     numbers: dict[str, int] = {}
     for number, (transfer, names) in enumerate(payments, 1):
         identity = _identity(kind, transfer, names)

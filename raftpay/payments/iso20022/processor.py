@@ -26,8 +26,8 @@ class MessageAnswer:
     xml: bytes
     # The type of the report: "pain.002.001.10" or "pacs.002.001.10".
     name: str
-    # "refused" if the message was refused as a whole; "final" if every payment is permanently accepted (ACSC) or
-    # rejected (RJCT); "pending" if some are PDNG, and the same message has to be sent again.
+    # "refused": the whole message was refused. "final": each payment was accepted (ACSC) or rejected (RJCT). "pending":
+    # the outcome of some payments is open (PDNG), and the same message must be sent again.
     state: Literal["refused", "final", "pending"]
     # The ISO 20022 group status: ACSC, PART, RJCT or PDNG.
     status: str
@@ -40,16 +40,17 @@ class MessageAnswer:
 async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | None = None) -> MessageAnswer:
     """Validate and pay a pain.001, pacs.008 or pacs.004, and return its status report. Resending it pays nothing twice.
 
-    XML is read and written on a thread. `deadline_s` applies to each request, instead of the client's own deadline.
+    `deadline_s` replaces the client's own deadline for each request. The XML is processed on a separate thread.
 
-    Raises Rejected if the client may not pay this message or the cluster cannot take it yet. Nothing was sent then, but
-    an earlier call may have paid it. If the ledger was restored meanwhile, the error is or is caused by BooksRestored.
+    Raises Rejected if the client lacks the right to pay this message, or the cluster cannot take it yet. This call has
+    then sent nothing, but an earlier call may have paid the message. If the ledger was restored from a backup
+    meanwhile, it raises BooksRestored, or an error whose cause is BooksRestored.
     """
     clock_error = None
     try:
         clock = await client.clock(read="linearizable", deadline_s=deadline_s)
     except ClientError as error:
-        # Without the ledger's clock nothing is sent, but the message is still validated and gets a status report.
+        # Validate by this machine's clock, so that the sender still gets a status report. No payment will be sent.
         clock, clock_error = machine_clock(), error
     message, record, created = IsoMessage(clock), submission.MessageRecord(), 0
     statuses = PaymentStatuses(message, io.BytesIO())

@@ -36,7 +36,7 @@ class MessageSource(LineSource):
         super().__init__(copy, options)
         _check_options(options)
         self.message = IsoMessage(options.clock or machine_clock())
-        # When the ledger first saw this message, and when it was completed.
+        # The ledger times at which this message was first recorded and at which it was completed.
         self.record = submission.MessageRecord()
         # The totals, by currency, of the payments whose execution date is still in the future.
         self.not_due: dict[str, CurrencyTotal] = {}
@@ -74,12 +74,12 @@ class MessageSource(LineSource):
 
     @contextlib.contextmanager
     def answering(self, summary: Summary, on_notice: Callable[[str], None]) -> Iterator[None]:
-        """Wrap the sending of the message, and write its status report afterwards, however the sending ends."""
+        """Return a context manager around sending the message, which writes the status report when it exits."""
         self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         try:
             yield
         except ConfigError:
-            # Write no report: either the refusal has already been written, or nothing new is known.
+            # Suppress the report below. If the message was refused, a report that says so is already written.
             self._is_read = False
             raise
         except OutcomeUnknown:
@@ -94,7 +94,7 @@ class MessageSource(LineSource):
                 on_notice(f"the answer cannot be written: {error.strerror}. Run the same command again for it")
 
     async def begin(self, client: AsyncClient) -> None:
-        """Record the message in the ledger. Raises ConfigError if its MsgId is taken, and OutcomeUnknown."""
+        """Record the MsgId in the ledger. Raises ConfigError if another message has used it, or OutcomeUnknown."""
         try:
             with before_payments():
                 self.record = await submission.begin(client, self.message)
@@ -106,16 +106,19 @@ class MessageSource(LineSource):
         self._statuses.note(lines, results)
 
     async def finish(self, client: AsyncClient) -> None:
-        """Record the message as complete if all statuses are final. Raises ClientError if payments may be lost."""
+        """Record the message as complete if every payment's status is final.
+
+        Raises ClientError, for instance if the ledger was restored meanwhile and may have lost some of the payments.
+        """
         assert self._statuses is not None
         if self._statuses.is_final:
             self.record = self.record._replace(done_at=await submission.finish(client, self.message))
         else:
-            # Send a harmless write, because any write reveals whether the ledger was restored meanwhile.
+            # There is nothing to record. Send a harmless write anyway: it fails if the ledger was restored meanwhile.
             await submission.open_register(client)
 
     def _refused(self, error: MessageError) -> ConfigError:
-        """Write a status report that refuses the whole message, except in a check. Return the error to show."""
+        """Return the error for a refused message. Unless the file is only being checked, write a status report too."""
         text = f"{self.options.path} is refused as a whole ({error.code}), and nothing was sent now: {error.advice}"
         if self._statuses is not None:
             try:
@@ -127,7 +130,7 @@ class MessageSource(LineSource):
         return ConfigError(text)
 
     def _write(self, write: Callable[[BinaryIO], object]) -> Path:
-        """Write the status report atomically, since another command may answer the same file. Return its path."""
+        """Write the status report and return its path. The write is atomic, in case two commands send the same file."""
         source = Path("stdin") if self.copy.is_pipe else self.options.path
         stem = source.stem if source.suffix.lower() == ".xml" else source.name
         path = self.options.report_path.with_name(f"{stem}.{status.answer_name(self.message)[:8]}.xml")
@@ -137,7 +140,7 @@ class MessageSource(LineSource):
 
 
 def _check_options(options: PayOptions) -> None:
-    """Raise ConfigError for options that would change a message's meaning, which must be the same at a gateway."""
+    """Raise ConfigError for options that apply only to tables. A message must pay the same here as at a gateway."""
     if options.noun is Noun.ACCOUNTS:
         raise ConfigError(f"{options.path} is XML, and accounts come from tables. For payments, use `raftpay pay`")
     advice = ""

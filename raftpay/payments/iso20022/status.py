@@ -1,8 +1,8 @@
-"""Writes the status report that answers a message: a pain.002 for a pain.001, and a pacs.002 for the others.
+"""Writes the status report that answers an ISO 20022 message: a pain.002 for a pain.001, and otherwise a pacs.002.
 
-ACSC means that a payment is in the ledger. RJCT means that it is not and never will be. Everything else is PDNG,
-because a rejection invites the sender to pay again. A report is dated by the ledger's record of its message, so the
-same state gives the same bytes.
+The status ACSC means that a payment is in the ledger. RJCT means that it is not and never will be. Any doubt gives
+PDNG, because after RJCT the sender would pay again. The report carries the time at which the ledger recorded the
+message, not the current time, so repeating it gives the same bytes.
 """
 
 import textwrap
@@ -30,7 +30,7 @@ MIXED: Final = "PART"
 NOT_DUE: Final = "not_due"
 
 _R: Final = CreateTransferResult
-# These two extra statuses use byte values that none of the ledger's results has.
+# Status bytes for a payment whose outcome is unknown, and for one that is not yet due. No ledger result has them.
 _UNKNOWN, _NOT_DUE = 255, 254
 _EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
 _INFORMATION_LENGTH_MAX: Final = 105
@@ -41,7 +41,7 @@ _IN_A_NEW_MESSAGE: Final = "When the cause is fixed, send this payment alone wit
 
 
 def rejection_reason(number: int) -> RejectionReason:
-    """Explain a refusal by the ledger, with an ExternalStatusReason1Code and advice for a message's sender."""
+    """Explain the ledger's result `number` to the message's sender, with an ISO 20022 status reason code and advice."""
     result = _R(number)
     if result is EXPIRED:
         advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"
@@ -55,7 +55,7 @@ def rejection_reason(number: int) -> RejectionReason:
             "it a new id",
         )
     if result is _R.ID_ALREADY_FAILED:
-        # The code AM05 (duplication) is avoided here, because senders would take it to mean that the payment was made.
+        # Use NARR instead of the result's own code, AM05 (duplication), which senders would take to mean "paid".
         code, cause = "NARR", "The ledger refused this payment before"
     elif result is _R.REVERSED_TRANSFER_NOT_FOUND:
         code, cause = "AG09", "No payment in the ledger, or more than one, has the original ids"
@@ -69,7 +69,7 @@ def not_due_reason(due: str) -> RejectionReason:
 
 
 def expired_reason(time_ns: int) -> RejectionReason:
-    """Explain an expired payment for `--check`, which cannot know whether it was paid before it expired."""
+    """Return the reason that `--check` gives for an expired payment, which may have been paid before it expired."""
     return RejectionReason(
         "expired", "TM01", f"Expired at {values.time_text(time_ns)}: it will be refused, unless it was paid before"
     )
@@ -95,9 +95,9 @@ def refusal(message: IsoMessage, error: MessageError) -> bytes:
 
 
 class PaymentStatuses:
-    """Tracks the status of each payment of a message: one byte each in memory, and the identifiers in a temporary file.
+    """Tracks the status of each payment of a message, and writes the status report.
 
-    Payments are added while the message is read, and are numbered from 1.
+    Payments are numbered from 1. Each takes one byte of memory, and its identifiers go to the temporary file `spool`.
     """
 
     def __init__(self, message: IsoMessage, spool: BinaryIO) -> None:

@@ -1,13 +1,14 @@
 """Records an ISO 20022 message's MsgId in the ledger, so that the message is paid only once, and sends its payments.
 
-The records are in the register (register.py), under ids that even a token limited to the debtor's accounts may use:
+The records are transfers of amount 0 (register.py). Their ids contain a debtor account, so that even a client that is
+limited to that account may write them. DIGEST is a hash of the MsgId:
 
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
-    iso:ACCOUNT:DIGEST:done                            every payment has its final status; its metadata has the day
+    iso:ACCOUNT:DIGEST:done                            every payment's status is final; has the execution date
 
-A payment has one id, and is never retried under another. RJCT tells the sender to pay in a new message, so it must stay
-true forever. That is why an expired payment's id is spent (made unusable): a copy that was sent in time may still be on
-its way.
+The status RJCT tells the sender to pay in a new message, so a rejected payment must never succeed later. Therefore it
+is never retried under another id. And the id of an expired payment is made unusable, in case an earlier request with
+that payment is still in flight.
 """
 
 import math
@@ -27,10 +28,10 @@ from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, reg
 _DONE: Final = ":done"
 _DAY: Final = "execution_date"
 _R: Final = CreateTransferResult
-# The ledger stores this result for an id that we made unusable because its payment expired. Messages have no holds, so
-# none of their payments can get this result in any other way.
+# The ledger's result for the id of an expired payment, which `_spend_expired` uses up by voiding a nonexistent hold.
+# Messages contain no holds, so this result always means that the payment expired.
 EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
-# A batch gets at least this long, even if a payment is about to expire. Otherwise its outcome would always be unknown.
+# The shortest deadline for a request, even if a payment is about to expire. With less, no answer could arrive in time.
 _ATTEMPT_S_MIN: Final = 1.0
 
 
@@ -47,14 +48,14 @@ async def open_register(client: AsyncClient, *, deadline_s: float | None = None)
 
 
 async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> MessageRecord:
-    """Record a new message in the ledger. Raises MessageError if its MsgId is taken, and ClientError."""
+    """Record the message's MsgId in the ledger. Raises MessageError if another message has used it, or ClientError."""
     try:
         return await _record(client, message, deadline_s)
     except Rejected as error:
         if error.code != "role" or not message.returns:
             raise
-        # A pacs.004 names no account, but a token limited to some accounts must record it under one of them. Use the
-        # account that pays the money back.
+        # The client's token is limited to certain accounts, so the record's id must contain one of them. A pacs.004
+        # names no account, so use the payee of the original payment, who now pays the money back.
         aimed = await _with_originals(client, message.returns, deadline_s)
         originals = await client.lookup_transfers([each.target_id for each in aimed], deadline_s=deadline_s)
         if None in originals:
@@ -71,7 +72,7 @@ async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | 
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
     ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
-    # The record carries metadata, so that a cluster too old to store metadata refuses the message before recording it.
+    # Messages need metadata. Putting some in the record makes a cluster too old for that refuse before it records.
     last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
     chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
     outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
@@ -97,9 +98,9 @@ async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | 
 
 
 def _check_day(message: IsoMessage, done: TransferRecord) -> None:
-    """Raise MessageError if a completed MsgId comes back with a later execution date.
+    """Raise MessageError if a message that was already completed is sent again with a later execution date.
 
-    Otherwise next month's wages from the same template would be reported as paid, although no money moves.
+    It is probably next month's wages with a reused MsgId. They would be reported as paid, although no money moves.
     """
     # Older releases recorded no execution date. Use the day after completion, which is late enough in any time zone.
     day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
@@ -115,7 +116,7 @@ def _check_day(message: IsoMessage, done: TransferRecord) -> None:
 async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> int:
     """Record that every payment has its final status. Return the ledger time of that record, or 0 if it was refused.
 
-    Raises ClientError. The ledger may then have been restored, and have lost payments that it confirmed.
+    Raises ClientError, for instance if the ledger was restored meanwhile and may have lost some of the payments.
     """
     done_id = message.record_ids[0] + _DONE
     metadata = {_DAY: message.day} if message.day else None
@@ -125,8 +126,7 @@ async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float 
 
 
 async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s: float | None = None) -> bytes:
-    """Send the payments and return each one's result number. A payment that was refused before gets its original
-    reason.
+    """Send the payments and return a result byte for each. One that was refused before gets its original result.
 
     Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
     """
@@ -134,10 +134,9 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
         payments = await _with_originals(client, payments, deadline_s)
     if any(each.timestamp for each in payments):
         left_s = await _spend_expired(client, payments, deadline_s)
-        # The client must not go on retrying past the next expiry.
+        # Shorten the deadline, so that the client stops retrying when the next payment expires.
         deadline_s = min(client._deadline(deadline_s), max(left_s, _ATTEMPT_S_MIN))
-        # Expired payments are sent too. They can no longer move money, and the ledger says whether they were paid
-        # before.
+        # Remove the expiry times. Expired payments are sent too, only to learn whether they were paid earlier.
         payments = [replace(each, timestamp=0) for each in payments]
     outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
     if outcomes.are_ok:
@@ -145,8 +144,8 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
     numbers = bytearray(outcomes.numbers)
     for place, outcome in outcomes.refused():
         if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[place].id.startswith(TX_PREFIX):
-            # Only the metadata differs, and a new export of a pain.001 may have new UETRs, so this is the same payment.
-            # Ids made from a TxId are excluded, because banks reuse a TxId for other payments.
+            # Count this as paid: exporting a pain.001 again can change the UETRs in the metadata. That does not apply
+            # to ids derived from a TxId, because banks reuse TxIds for different payments.
             numbers[place] = _R.EXISTS
         elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
             numbers[place] = outcome.reason
@@ -156,7 +155,7 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
 async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
     """Make the ids of expired, unpaid payments permanently unusable. Return the seconds until the next payment expires.
 
-    This is done by using the id to void a hold that does not exist, which every payer is allowed to try.
+    Each id is used to void a hold that does not exist. Any payer may try that, and the ledger remembers the refused id.
     """
     waiting = [each for each in payments if each.timestamp]
     while waiting:
@@ -195,7 +194,10 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
 
 
 async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | None) -> TransferRecord | None:
-    """Find the pain.001 payment that a return refers to, by UETR or else by MsgId and EndToEndId. It must be unique."""
+    """Return the pain.001 payment that a payment return refers to, or None unless exactly one matches.
+
+    It is searched for by UETR, and then by MsgId and EndToEndId.
+    """
     given = wanted.metadata or {}
     searches = [(values.UETR, "")] if values.UETR in given else []
     if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:

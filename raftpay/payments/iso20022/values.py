@@ -60,7 +60,7 @@ def read_uetr(fields: Fields, path: str) -> str:
 
 
 def read_agent(fields: Fields, *elements: str) -> str:
-    """Return the identifier of the first of these banks that the message gives, or "" if it gives none.
+    """Return the identifier of the bank in the first of the XML `elements` that has one, or "" if none has.
 
     A BIC of 8 characters is padded with XXX, because both forms name the same head office.
     """
@@ -75,7 +75,7 @@ def is_iban(text: str) -> bool:
 
 
 def read_account(fields: Fields, element: str) -> str:
-    """Return the ledger's id for the account in `element`, which is its IBAN or its other id, verbatim."""
+    """Return the IBAN or other id of the account in the XML `element`, which is used unchanged as its ledger id."""
     iban, other = f"{element}/Id/IBAN", f"{element}/Id/Othr/Id"
     if iban in fields:
         if other in fields:
@@ -114,11 +114,11 @@ def read_number(fields: Fields, path: str) -> Fraction | None:
 
 
 def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.datetime:
-    """Parse a time, or a date as the start of that day. `zone` applies to dates and to times without a zone."""
+    """Parse the time or date at `path`. A date means the start of that day. `zone` is the default time zone."""
     found = _DATE.fullmatch(fields.get(path, ""))
     written = found[1] + (found[2] or "") if found else ""
     try:
-        # XML Schema allows 24:00:00 for the end of a day.
+        # XML Schema allows 24:00:00 and Python does not, so parse it as 00:00:00 and add a day.
         time = datetime.datetime.fromisoformat(written.replace("T24:00:00", "T00:00:00"))
         return time.replace(tzinfo=time.tzinfo or zone) + datetime.timedelta(days="T24:00:00" in written)
     except (ValueError, OverflowError):

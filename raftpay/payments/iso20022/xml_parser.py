@@ -1,11 +1,10 @@
-"""Streams the values out of an ISO 20022 XML message, one payment at a time, in bounded memory.
+"""Extracts the values from an ISO 20022 XML message, one payment at a time, in bounded memory.
 
-A `MessageLayout` lists the XML paths that are read from one type of message; other elements are skipped. The paths are
-in the order of the schema, which a message must keep. `*` marks an element that may repeat. message.py validates the
-values.
+A `MessageLayout` lists the XML paths that are read from one type of message, and other elements are skipped. The paths
+are listed in the order of the schema, and a message in another order is refused. `*` marks an element that may repeat.
 
-Elements are matched by namespace and local name, never by prefix. Whatever surrounds the Document, such as an envelope
-or a business header, is skipped. Any DOCTYPE is refused, so there are no entities to expand or to fetch.
+Elements are matched by namespace and local name, never by prefix. Anything around the Document element, such as an
+envelope, is skipped. A DOCTYPE is refused, which rules out attacks through XML entities.
 """
 
 import codecs
@@ -130,18 +129,17 @@ EXPECTED: Final = "pain.001.001.03 to .13, pacs.008.001.08 to .14 or pacs.004.00
 def name_in(namespace: str) -> str:
     """Extract the message type, such as pain.001.001.09, from an XML namespace, or return "".
 
-    The type is searched for, because national namespaces put their own text around it.
+    The type may be anywhere in the namespace, because national variants add their own text around it.
     """
     found = re.search(r"[a-z]{4}\.[0-9]{3}\.[0-9]{3}\.[0-9]{2}", namespace)
     return found[0] if found else ""
 
 
 DEPTH_MAX: Final = 64
-# At most this much XML may lie between the ends of two payments. That also bounds expat's buffer and its rescanning
-# time.
+# The most XML allowed between the ends of two payments. This bounds the memory and time that expat spends on one token.
 PAYMENT_BYTES_MAX: Final = 1 << 20
-# expat remembers each distinct name of an element, attribute or namespace, so these are limited. The largest schema has
-# fewer than 500.
+# The most distinct names of elements, attributes and namespaces in a message, since expat keeps each in memory. The
+# largest ISO 20022 schema has fewer than 500.
 NAMES_MAX: Final = 5000
 NAME_BYTES_MAX: Final = 1 << 20
 _PIECE_BYTES: Final = 1 << 16
@@ -162,7 +160,7 @@ class MessageError(ConfigError):
 
     @property
     def advice(self) -> str:
-        """The reason, and advice to keep the MsgId: a faulty copy of a paid message would pay again under a new one."""
+        """The reason for the sender, usually with advice to resend under the same MsgId. A new one could pay twice."""
         return f"{self}" if self.code in ("DU01", "NARR") else f"{self}. Send it corrected, under the same MsgId"
 
 
@@ -189,7 +187,7 @@ class _Element:
     # The element's text is stored in `fields[path]`. The path is "" if the element has children instead of text.
     path: str = ""
     fields: Fields = field(default_factory=dict)
-    # For a payment or a block, the fields that are complete when the element ends.
+    # If the element is a payment or a block, the dict that collects its values until the element ends.
     part: Fields | None = None
     line: int = 0
 
@@ -202,7 +200,7 @@ def is_xml(head: bytes) -> bool:
 class MessageParser:
     """Parses one ISO 20022 message in a single pass.
 
-    `name`, `layout` and `header` are complete once the first part has been yielded.
+    The attributes `name`, `layout` and `header` are complete once `parts` has yielded its first item.
     """
 
     def __init__(self) -> None:
@@ -216,8 +214,8 @@ class MessageParser:
         self._names: dict[str, str] = {}
         # expat prefixes the names of elements in the message's own namespace with this string.
         self._own = ""
-        # These placeholders stand for elements outside the Document, skipped elements inside it, and the content of
-        # SplmtryData.
+        # Placeholders for three kinds of unread element: those outside the Document, those inside it that the layout
+        # does not list, and those inside SplmtryData, where anything is allowed.
         self._outside, self._skipped, self._free = _Element(), _Element(), _Element()
         self._open = [self._outside]
         self._blank_lines = 0
@@ -243,7 +241,7 @@ class MessageParser:
 
     def _begin(self, piece: bytes) -> bytes:
         """Create the expat parser, and return the file's first chunk without blanks before the XML declaration."""
-        # Trust the bytes, because editors change the encoding without updating the XML declaration.
+        # If the first bytes show the encoding, override the XML declaration, which editors often fail to update.
         encoding = None
         if piece.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             encoding = "utf-16"
@@ -255,7 +253,7 @@ class MessageParser:
             piece = start or piece
         parser = self._expat = expat.ParserCreate(encoding, " ", self._names)
         parser.StartDoctypeDeclHandler = lambda *_: self._refuse("it has a DOCTYPE, which is not accepted: remove it")
-        # Setting a handler makes expat add namespace prefixes to `_names`, so that the limit on names covers them.
+        # This empty handler makes expat add namespace prefixes to `_names`, so that they count towards NAMES_MAX.
         parser.StartNamespaceDeclHandler = lambda *_: None
         parser.StartElementHandler, parser.EndElementHandler = self._start, self._end
         return piece
@@ -286,7 +284,7 @@ class MessageParser:
         parent.last, element.last = element.rank, -1
         self._open.append(element)
         if element.path:
-            # Text is collected only here, so blanks between elements cost nothing.
+            # Collect text only inside the elements that are read, so that whitespace elsewhere costs no callbacks.
             self._expat.CharacterDataHandler = self._text.append
             if attributes:
                 element.fields[element.path + "@Ccy"] = attributes.get("Ccy", "")
@@ -306,7 +304,7 @@ class MessageParser:
             element.part.clear()
 
     def _other(self, name: str, parent: _Element) -> _Element:
-        """Return the placeholder for an element that the layout does not list. Raises MessageError if it is illegal."""
+        """Return a placeholder for an element that is not read. Raises MessageError if it is not allowed here."""
         if len(self._open) > DEPTH_MAX:
             self._refuse(f"elements are nested more than {DEPTH_MAX} deep")
         if parent is self._outside:
