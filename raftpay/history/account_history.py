@@ -1,10 +1,10 @@
-"""Answers queries for the sealed rows of one account, such as a page of its statement. queries.py calls this module.
+"""Reads the history of one account from the segments on disk, for example for a page of its statement.
 
-`AccountHistory` asks the account index (index/account_index.py) which segments to read, and splits the work into slices
-that are short enough for the event loop. `AccountPager` reads the rows from the segments' lookup files.
+`AccountHistory` asks the account index which segments to read, and splits the work into slices that are short enough
+for the event loop. `AccountPager` reads the rows from those segments.
 
-`AccountPager` is also the specification of native/paging.pyx, which does the same in compiled code and can write rows
-straight into a reply when the query allows that (`RowQuery.names`).
+native/paging.pyx is a compiled version of `AccountPager` and must give the same results. If the query allows it
+(`RowQuery.names`), the compiled version also encodes the rows directly as the msgpack of the reply.
 """
 
 from bisect import bisect_right
@@ -28,17 +28,18 @@ from raftpay.ledger.slices import Answer, Slices
 from raftpay.ledger.tables.holds import STATUS_NAMES, status_after
 from raftpay.ledger.types import TIME_MAX
 
-# The compiled pager numbers the cells of a row in the order of `_CELLS`. The balances are those of the queried account.
+# `_CELLS` lists the values of a row that the compiled code in native/paging.pyx can put into a reply, which refers to
+# them by index. `_BALANCES` are the four balances of the queried account.
 _BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
 _CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency", "pending_status"]
-# Maps a field of a reply record to the row's cell, where the two names differ.
+# Maps the name of a field in a reply to its name in `_CELLS`, where the two differ.
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
 
 
 class AccountPager:
-    """Reads the rows of one account from lookup files. Its methods must be called within `ReadCache.do`.
+    """Reads the rows of one account from the segments on disk. Call its methods only within `ReadCache.do`.
 
-    `movements` is a function that reads the rows at given positions of a segment.
+    `movements` is a function that takes a segment's number and row positions, and returns those rows.
     """
 
     def __init__(self, archive: Archive, movements: Callable[[int, Sequence[int]], list[LedgerRow]]) -> None:
@@ -66,7 +67,10 @@ class AccountPager:
         return AccountRows(rows, looked_at, None)
 
     def last_row(self, account: int, last: int, time: int, numbers: Iterable[int]) -> AccountRow | None:
-        """Return the account's newest row before row `last` and not after `time`, in the segments `numbers`."""
+        """Return the account's newest row with a number below `last` and a timestamp of at most `time`, or None.
+
+        Only the segments `numbers` are searched, which must be given newest first.
+        """
         for number in numbers:
             lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
             place = _last_until(lookup, lookup.entries_between(lookup.entries(account), 0, last - first), time)
@@ -116,7 +120,10 @@ def _encoded_status(flags: int) -> bytes:
 
 
 def _form_of(record: Struct) -> list[bytes | int]:
-    """Return a template for encoding such a record as msgpack: fixed bytes, alternating with indexes into `_CELLS`."""
+    """Return a template from which compiled code encodes records of this type as msgpack.
+
+    It alternates between literal bytes and placeholders. A placeholder is the index in `_CELLS` of the value to insert.
+    """
     rest, form = msgpack.encode(record), list[bytes | int]()
     for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
         if (cell := _RENAMED.get(name, name)) in _CELLS:
@@ -126,22 +133,22 @@ def _form_of(record: Struct) -> list[bytes | int]:
     return [*form, rest]
 
 
-# One slice of a query reads at most this many rows and segments. Each row may open the lookup file of the transfer that
-# it refers to, so the limit must stay below `Archive.open_max`, or the row's own file could be closed.
+# A query yields to the event loop after this many rows or segments. Reading a row may open another segment's file, so
+# the number of rows must stay below `Archive.open_max`. Otherwise the file being read could be closed to make room.
 _ROWS_PER_SLICE: Final = 48
 _SEGMENTS_PER_SLICE: Final = 24
 
-# A function that runs a callable with access to the lookup files, and returns the callable's result.
+# The type of `SealedFiles._read`, which runs a function that reads from disk without blocking the event loop.
 Read = Callable[[Callable[[], Any]], Slices[Any]]
 
 
 class AccountHistory:
-    """Implements the two methods of `SealedHistory` that read the rows of one account."""
+    """Answers queries for an account's rows on disk, in slices that are short enough for the event loop."""
 
     def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
         self._sealed, self._index, self._read, self._pager = archive.sealed, archive.by_account, read, pager
-        # For each segment, the earliest time of any row in it or in a later segment. These times ascend even if
-        # imported transfers are out of order, so they can be bisected.
+        # For each segment, the earliest timestamp in it or in any later segment. Unlike the segments' own timestamps,
+        # which imported transfers can put out of order, these always ascend and so allow a binary search.
         self._floors = np.empty(0, np.int64)
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
@@ -176,9 +183,9 @@ class AccountHistory:
     def _slice(
         self, account: int, numbers: range, scan: Callable[[Iterator[int]], Answer], is_end: Callable[[Answer], bool]
     ) -> Slices[tuple[Answer, range]]:
-        """Run `scan` on the first few of the segments `numbers` that have rows of the account.
+        """Call `scan` with the first few of the segments `numbers` that may have rows of the account.
 
-        Return its result and the segments that remain to be scanned, which are none if `is_end` accepts the result.
+        Return its result and the segments that are left to scan. None are left if `is_end(result)` is true.
         """
 
         def work() -> tuple[Answer, range]:
@@ -192,14 +199,14 @@ class AccountHistory:
         return answer
 
     def _segments(self, account: int, first: int, last: int) -> range:
-        """Return the segments that hold the rows [first, last), except those older than the account."""
+        """Return the numbers of the segments with the rows [first, last), from the account's opening on."""
         sealed = self._sealed
         count = len(sealed)
         start = max(bisect_right(sealed.ends, first, 0, count), bisect_right(sealed.account_ends, account, 0, count))
         return range(start, bisect_right(sealed.firsts, last - 1, 0, count) if first < last else 0)
 
     def _end_until(self, time: int) -> int:
-        """Return the number after the last segment that has a row at or before `time`."""
+        """Return 1 + the number of the last segment that has a row at or before `time`, or 0 if none has."""
         sealed = self._sealed
         if len(self._floors) != (count := len(sealed)):
             firsts, ends, times = (np.asarray(one[:count]) for one in (sealed.firsts, sealed.ends, sealed.time_mins))

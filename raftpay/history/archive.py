@@ -1,11 +1,11 @@
-"""Manages the sealed segments of one data directory: seals new ones, reopens them, and adds those fetched from a peer.
+"""Manages the segments in one data directory: writes new ones, loads existing ones, and adds those from a peer.
 
-A segment belongs to the archive only if it is complete and continues the hash chain from the first segment without a
-gap. Other files are ignored. Derived files (lookup files, catalogs and index runs) are rebuilt if they are missing or
-corrupt. One thread seals; any thread may read meanwhile (queries.py), and sees the segments that were sealed before.
+A segment belongs to the archive only if its files are complete and it continues the hash chain without a gap. Other
+files are ignored. *Derived* files (lookup files, catalogs and indexes) only speed up reads, and are rebuilt from the
+segments if they are missing or corrupt.
 
-`derive_all` builds the derived files of a whole history on several threads before the archive is opened, because a
-restore would otherwise spend most of its time on them.
+One thread writes (*seals*) segments. Other threads may read meanwhile, and see only the segments that are fully
+written.
 """
 
 from collections import OrderedDict
@@ -45,7 +45,8 @@ from raftpay.storage.snapshots import StateFile, encode_list
 class Archive:
     """The sealed segments in one data directory, together with their lookup files and indexes."""
 
-    # For each group of this many segments, the archive writes a file list (for snapshots) and a catalog (for startup).
+    # Segments are grouped by this many. Each full group gets a file list, which snapshots name instead of every file,
+    # and a catalog, which startup reads instead of every segment.
     list_segments = 256
     index_type = KeyIndex
     by_account_type = AccountSegmentIndex
@@ -58,7 +59,6 @@ class Archive:
         """Create an empty archive object. Use `Archive.open`, which also loads the segments."""
         self.disk = disk
         self.store: TableStore = store or ParquetStore()
-        # What is kept in memory about each sealed segment.
         self.sealed = SealedSegments()
         # All reads of lookup files and indexes go through this cache.
         self.read_cache = ReadCache(cache_bytes)
@@ -89,10 +89,10 @@ class Archive:
         cache_bytes: int = CACHE_BYTES,
         is_thorough: bool = False,
     ) -> Self:
-        """Open the archive on this disk. `store` may be shared within the process; with None a new one is created.
+        """Open the archive on this disk. `store` encodes and decodes its files, and defaults to a new ParquetStore.
 
-        With `is_thorough`, the files of every segment are looked for. Otherwise the catalogs are trusted, and it is
-        left to the running node to notice that an older file is gone.
+        With `is_thorough`, it checks that the files of every segment exist. Otherwise it trusts the catalogs, which
+        summarise older segments, so a missing old file is noticed only later.
 
         Raises FormatVersionError, and CorruptionError for a segment that differs from what was sealed.
         """
@@ -102,7 +102,7 @@ class Archive:
             for name in disk.list(folder):
                 if name.endswith(".tmp"):
                     disk.remove(f"{folder}/{name}")
-            # A killed process may have renamed files without syncing the folder, and we now rely on them.
+            # A killed process may have renamed files without syncing the folder. Sync it before relying on them.
             disk.fsync_folder(folder)
         run_steps(archive._start(is_thorough=is_thorough))
         archive.store.rest()
@@ -124,7 +124,7 @@ class Archive:
 
     @property
     def state_files(self) -> list[StateFile]:
-        """The files that a snapshot refers to: the file lists, and the segment files that no list covers yet."""
+        """The files that a snapshot depends on: each full group's file list, and the files of the newer segments."""
         lists = self._lists  # Read the lists before the segments, because another thread may be adding to both.
         rest = self.sealed.headers[len(lists) * self.list_segments :]
         return [*lists, *(file for header in rest for file in header.files)]
@@ -139,13 +139,13 @@ class Archive:
     # ---- Sealing new segments
 
     def seal(self, rows: SegmentRows) -> Steps:
-        """Write a complete segment of the ledger to disk. It becomes visible to readers after the last step.
+        """Write a complete segment of the ledger to disk. Readers see it once the returned generator has finished.
 
-        If the segment is already sealed, it is only compared. Raises DiskFullError if nothing has changed and the call
-        can be repeated. Raises CorruptionError if the sealed segment differs from the ledger's; the node must then
-        stop.
+        If the segment is already on disk, the two are only compared. A difference raises CorruptionError, and the node
+        must then stop. After DiskFullError nothing has changed, and the call can be repeated.
         """
-        self._deriver.stop()  # Its threads may be writing files with the same names.
+        # Stop the background threads that index fetched segments, since they may be writing the same files.
+        self._deriver.stop()
         segment = segment_of(rows)
         yield
         if segment.number < self.segments:
@@ -187,7 +187,7 @@ class Archive:
         return self.sealed.headers[number - 1].manifest.digest if number else self._genesis
 
     def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
-        """Write the segment's lookup file and index run, then make the segment visible to readers."""
+        """Write the segment's lookup file, add it to the key index, and then make it visible to readers."""
         yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
         header = self._read_header(lookup_name(manifest))
         if self.index.segments == manifest.number:
@@ -243,9 +243,9 @@ class Archive:
         self.by_account.load(names, self.segments, digest_of)
 
     def _continues(self, catalog: Catalog) -> bool:
-        """Return whether the catalog describes the next segments of the chain, and its file list is intact on disk.
+        """Return whether the catalog can be used: it describes the next segments of the chain, and matches this disk.
 
-        The list shows that these segments were sealed on this node, with these files.
+        It matches if the file list that it names is intact, which shows that this node wrote these very files.
         """
         is_next = catalog.manifest(0).previous == self._previous(self.segments)
         return is_next and len(catalog.summaries) == self.list_segments and self._is_here(catalog.listed)
@@ -253,8 +253,8 @@ class Archive:
     def take_in(self, *, waits: bool = True) -> Steps:
         """Add the segments that have been fetched from a peer and continue the chain. Other files are ignored.
 
-        Unless `waits` is set, segments whose derived files are still being written are left to a later call. Raises
-        CorruptionError for a segment that differs from what was sealed.
+        Their lookup and index files are built on background threads. If `waits` is false, segments that are not ready
+        yet are left for a later call. Raises CorruptionError for a segment that differs from what was sealed.
         """
         last = self._deriver.last
         end = (self.segments, self._previous(self.segments)) if last is None else (last.number + 1, last.digest)
@@ -272,9 +272,10 @@ class Archive:
         yield from self._write_lists()
 
     def take_in_fetched(self, *, waits: bool = True) -> Steps:
-        """Add fetched segments as `take_in` does, but if a file is corrupt, delete all segment files not yet added.
+        """Like `take_in`, but on a CorruptionError also delete the files of all segments that are not added yet.
 
-        They are then fetched again. No state needs them so far, and the scrubber would not repair them.
+        The node then fetches them again. Deleting is safe because nothing depends on them yet, and necessary because
+        the background repair covers only added segments.
         """
         try:
             yield from self.take_in(waits=waits)
@@ -285,7 +286,7 @@ class Archive:
             raise
 
     def _take(self, manifest: Manifest) -> Steps:
-        """Add a segment, using the derived files that exist and rebuilding the others."""
+        """Add a segment whose Parquet files are on disk, building its lookup and index files unless they exist."""
         header = self._chain_reader.header(lookup_name(manifest))
         if header is not None and header.manifest == manifest and self._has_sizes(header.files):
             if manifest.number == self.index.segments and not (yield from self.index.take(manifest)):
@@ -314,7 +315,7 @@ class Archive:
     # ---- Reading from lookup files
 
     def lookup(self, number: int) -> LookupFile:
-        """Return a segment's open lookup file, valid until `ReadCache.do` returns. Raises CorruptionError."""
+        """Return a segment's open lookup file, for use within one `ReadCache.do` only. Raises CorruptionError."""
         known = self._opened.get(number)
         if known is None:
             known = self._opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
@@ -324,7 +325,7 @@ class Archive:
         return known
 
     def _open(self, manifest: Manifest, read_cache: ReadCache) -> LookupFile:
-        """Open the segment's lookup file. A missing file, or another segment's, counts as corrupt."""
+        """Open the segment's lookup file. Raises PageDamagedError if it is corrupt, missing or for another segment."""
         name = lookup_name(manifest)
         if (file := read_cache.open(self.disk, name)) is not None:
             try:
@@ -351,7 +352,10 @@ class Archive:
             return moves.accounts.compress(moves.starts[:-1] < moves.starts[1:])
 
     def repair(self, damaged: PageDamagedError) -> None:
-        """Rebuild a damaged lookup file now, within `ReadCache.do`. Raises CorruptionError if the segment is bad."""
+        """Rebuild the lookup file that a read found damaged. Call this within `ReadCache.do`.
+
+        Raises CorruptionError if the segment from which it is built is corrupt too.
+        """
         self.read_cache.before_waiting()
         name, header = damaged.name, self._header_of(damaged.name)
         if header is None:
@@ -364,8 +368,8 @@ class Archive:
             run_steps(publish(self.disk, temporary, parts))
             put_in_place(self.disk, temporary, name)
         except DiskFullError:
-            # A committed log entry may need this file and cannot be refused, so keep the file in memory. The scrubber
-            # writes it once there is space.
+            # The read must not fail, because applying a committed log entry may depend on it. So keep the rebuilt file
+            # in memory. The scrubber writes it to disk once there is space.
             self._opened[header.manifest.number] = LookupFile(file_in_memory(name, parts), self.read_cache)
         else:
             self._report_repaired(name)
@@ -381,7 +385,7 @@ class Archive:
         return self.sealed.headers[number] if 0 <= number < self.segments else None
 
     def _segment(self, number: int) -> tuple[SegmentColumns, Manifest]:
-        """Read a sealed segment. Raises CorruptionError, also if a file is missing."""
+        """Read a sealed segment. Raises CorruptionError if one of its files is corrupt or missing."""
         if number >= self.segments:  # During startup, the index may cover segments that are not loaded yet.
             raise CorruptionError(f"segment {number} is needed to rebuild the index, and has not been opened yet")
         manifest = self.sealed.headers[number].manifest
@@ -393,7 +397,7 @@ class Archive:
     # ---- Repairing damaged files
 
     def derived_of(self, number: int) -> Iterator[str]:
-        """Yield the names of the files that this node has derived from a segment and can rebuild, except index runs."""
+        """Yield the names of a segment's rebuildable files: its lookup file, and any file list and catalog it ends."""
         manifest = self.sealed.headers[number].manifest
         yield lookup_name(manifest)
         if (number + 1) % self.list_segments == 0 and number < len(self._lists) * self.list_segments:
@@ -412,13 +416,13 @@ class Archive:
         return any(run.name == name for index in self.indexes for run in index.runs)
 
     def index_of(self, name: str) -> RunSet:
-        """Return the index (by key or by account) that owns the run file with this name."""
+        """Return the index, by key or by account, to which the file `name` belongs."""
         return self.by_account if segments_of(name, self.by_account.prefix) else self.index
 
     def rebuild_derived(self, name: str) -> Steps:
-        """Rebuild a derived file from the segments. Raises CorruptionError if a segment itself is corrupt.
+        """Rebuild a lookup file, catalog, file list or index file. Raises CorruptionError if a segment is corrupt.
 
-        The rebuild of a large index run is only started here; `RunSet.work` finishes it.
+        The rebuild of a large index file is only started here. Later calls of `RunSet.work` finish it.
         """
         header = self._header_of(name)
         if header is None:
@@ -437,10 +441,10 @@ class Archive:
             self._forget(manifest.number)
 
     def replace(self, name: str, copy: str) -> Steps:
-        """Replace a corrupt file of a segment by `copy`, a file fetched from another node.
+        """Replace the corrupt segment file `name` with the file `copy`, which was fetched from another node.
 
-        The copy must have the bytes that were sealed here, or the same rows, since another release may pack them
-        differently. Otherwise removes the copy and raises CorruptionError.
+        The copy must contain the same rows. Its bytes may differ, because another release may have encoded it. If the
+        rows differ, the copy is removed and CorruptionError is raised.
         """
         header = self.sealed.headers[chain.number_in(name)]
         file = self.disk.open(copy)
@@ -466,19 +470,19 @@ class Archive:
         yield from self._rewrite_list(header.manifest.number // self.list_segments)
 
     def _rewrite_list(self, place: int) -> Steps:
-        """Rewrite the file lists and catalogs from number `place` on, because one is corrupt or out of date."""
+        """Rewrite the outdated file lists and catalogs, from the group of segments with the number `place` on."""
         self._lists = self._lists[:place]
         yield from self._write_lists()
 
 
-# With fewer segments, threads are not worth starting: the archive derives missing files when it is opened.
+# `derive_all` does nothing for fewer segments than this. `Archive.open` builds their files fast enough on one thread.
 _PARALLEL_SEGMENTS_MIN: Final = 6
 
 
 def derive_all(root: Path, cluster_id: str) -> None:
-    """Write the lookup files and the index for all segments in a data directory that has none yet, on several threads.
+    """Build the lookup files and the index for a data directory that has only segments, using several threads.
 
-    Raises CorruptionError if a segment differs from what was sealed.
+    This speeds up a restore. Raises CorruptionError if a segment differs from what was sealed.
     """
     disk, store = RealDisk(root), ParquetStore()
     chain_reader = ChainReader(disk, store)

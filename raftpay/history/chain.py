@@ -1,8 +1,8 @@
 """Defines a segment's manifest, which links it to the previous segment by hash, and the names of a segment's files.
 
-A segment is one Parquet file for each table that has rows in it. The file names contain the segment's number and the
-start of its digest, which covers the digest of the previous segment. So two nodes that have a file of the same name
-have the same history up to there. Each file repeats the manifest in its metadata, so that it can be read alone.
+A segment is stored as one Parquet file for each table that has rows in it. A file's name contains the segment's number
+and the start of its digest. That digest also covers the previous segment's digest, so two nodes with a file of the same
+name have the same history up to that segment. Each file has the manifest in its metadata, so it can be read alone.
 """
 
 import re
@@ -35,12 +35,12 @@ class RowSpan(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def last(self) -> int:
-        """The number after the last row of the range."""
+        """The exclusive end of the range: the last row's number plus 1."""
         return self.first + self.count
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """Describes one segment and its link in the hash chain, independently of where its files are."""
+    """Describes one segment: its number, its row ranges, and the digests that link it into the hash chain."""
 
     number: int
     # The ledger's time at the end of the segment.
@@ -48,14 +48,14 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     # The digest of the previous segment.
     previous: bytes
     digest: bytes
-    # The segment's rows in the tables of transfers, accounts and failed ids.
+    # The segment's row ranges in the three tables: transfers, accounts, and the ids of refused transfers.
     spans: tuple[RowSpan, RowSpan, RowSpan]
     # The version of the row format (ledger/row.py), which also decides the format of the files.
     version: int = FIRST_VERSION
 
     @property
     def rows(self) -> RowSpan:
-        """The segment's range of rows in the transfers table, which also holds the expiries of holds."""
+        """The segment's row range in the transfers table."""
         return self.spans[0]
 
     @property
@@ -101,7 +101,7 @@ def file_name(manifest: Manifest, table: str) -> str:
 
 
 def list_name(manifest: Manifest) -> str:
-    """Return the path of the file list for the group of segments that ends with this one."""
+    """Return the path of the file that lists all Parquet files of the group of segments that ends with this one."""
     return f"{FOLDER}/{_stem(manifest)}{LIST_SUFFIX}"
 
 

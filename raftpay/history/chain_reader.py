@@ -1,7 +1,7 @@
-"""Finds and reads the segments on a disk that form a hash chain. It never writes, so the node may be running.
+"""Finds and reads the segments on a disk that form a hash chain. It never writes, so it is safe beside a running node.
 
-A segment belongs to the chain if all its files exist and it names the digest of the previous segment. Listing the chain
-trusts what the files say about themselves; `ChainReader.segment` checks the rows against the digest.
+A segment belongs to the chain if all its files exist and its manifest names the previous segment's digest. Listing the
+chain reads only the manifests. The rows are checked against the digest when `ChainReader.segment` reads them.
 """
 
 from bisect import bisect_left
@@ -42,7 +42,7 @@ class ChainReader:
         return list(self.manifests_after(0, genesis(cluster_id)))
 
     def manifests_after(self, number: int, previous: bytes) -> Iterator[Manifest]:
-        """Yield the manifests that continue a chain of `number` segments whose last digest is `previous`."""
+        """Yield the manifests from segment `number` on. `previous` is the digest of the segment before that one."""
         names = self._disk.list(FOLDER)
         # The names are sorted and begin with the segment's number, so bisection skips the earlier segments.
         on_disk = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
@@ -51,7 +51,11 @@ class ChainReader:
             number, previous = number + 1, manifest.digest
 
     def _next(self, found: dict[str, list[str]], number: int, previous: bytes) -> Manifest | None:
-        """Return the manifest of the complete segment among the `found` files that continues the chain, or None."""
+        """Return the manifest of segment `number`, or None if it is incomplete or does not follow the digest
+        `previous`.
+
+        `found` has the names of the files with that segment number, grouped by the digest in the name.
+        """
         manifests = [
             manifest for names in found.values() if (manifest := self._manifest(names[0])).file_names == sorted(names)
         ]
@@ -62,14 +66,14 @@ class ChainReader:
         return manifests[0] if manifests else None
 
     def _manifest(self, name: str) -> Manifest:
-        """Return the manifest for a segment's file, from the lookup file if usable, or else from the file itself."""
+        """Return the manifest of the Parquet file `name`. It is read from the segment's lookup file if possible."""
         header = self.header(lookup_of(name))
         if header is not None:
             return header.manifest
         return manifest_from_metadata(name, self._store.about(name, read_whole(self._disk, name)))
 
     def header(self, name: str) -> LookupHeader | None:
-        """Return a lookup file's header, or None if the file is missing, corrupt or another segment's."""
+        """Return the header of the lookup file `name`, or None if it is missing, corrupt or does not match its name."""
         if (file := try_open_derived(self._disk, name)) is None:
             return None
         try:
@@ -81,8 +85,7 @@ class ChainReader:
             file.close()
 
     def segment(self, manifest: Manifest, instead: Mapping[str, str] = NO_SUBSTITUTES) -> SegmentColumns:
-        """Read all rows of a segment. Raises CorruptionError if its files are unreadable or differ from what was
-        sealed.
+        """Read all rows of a segment. Raises CorruptionError if they are unreadable or do not match the digest.
 
         `instead` maps the name of a segment file to another file that is read in its place.
         """

@@ -1,9 +1,9 @@
 """Represents a segment in memory as columns, and computes its digest and the account balances after each row.
 
-Sealed rows are final. If a hold ends later, or a transfer is refunded, a later row says so and this one never changes.
-The digest covers the values and not the bytes of a file, so two nodes that compress differently still agree on it.
+A segment's rows never change. If a hold ends or a transfer is refunded later, that is recorded in a new row. The digest
+covers the values and not the bytes of a file, so nodes that compress differently still agree on it.
 
-A text column is a list of str, or the compiled `native.Texts`, which is stored in one buffer. This module does no I/O.
+A text column is either a list of str or a `native.Texts`, a compiled type that keeps all strings in one buffer.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ from raftpay.ledger.row import (
 )
 from raftpay.ledger.sealed_history import SegmentRows
 
-# Strings are created and copied this many at a time, so that each step holds the GIL for less than a millisecond.
+# Text columns are processed in pieces of this many strings, so that no single call holds the GIL for a millisecond.
 PIECE_ROWS: Final = 4096
 
 
@@ -67,14 +67,14 @@ def lengths_of(texts: Sequence[str]) -> NDArray[np.uint32]:
 
 
 def extremes_of(texts: Sequence[str], rows: slice) -> tuple[bytes, bytes]:
-    """Return the smallest and the largest string among `rows` as UTF-8, whose byte order is that of the characters."""
+    """Return the smallest and the largest string among `rows`, encoded as UTF-8."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.extremes(rows.start, rows.stop)
     return min(texts[rows]).encode(), max(texts[rows]).encode()
 
 
-# Number columns are little-endian on every machine, because they are hashed and written to files.
-Numbers = NDArray[Any]  # The integer type depends on the column: see `TableSchema.numbers`.
+# A numpy array of integers of any width. It is always little-endian, because it is hashed and written to files.
+Numbers = NDArray[Any]
 Ints = NDArray[np.int64]
 
 DIGEST_BYTES: Final = 32
@@ -84,7 +84,7 @@ _HEAD: Final = struct.Struct("<IQQ")
 
 @dataclass(frozen=True, slots=True)
 class TableSchema:
-    """The name and the columns of one table of sealed history. Its rows are numbered across all segments."""
+    """The name and the columns of one table of a segment. A table's row numbers continue from segment to segment."""
 
     name: str
     texts: tuple[str, ...]
@@ -92,22 +92,22 @@ class TableSchema:
     numbers: dict[str, str]
 
 
-# These columns hold the four balances of the debited account after a row, then those of the credited account.
+# The names of the eight balance columns: the debited account's four balances after a row, then the credited account's.
 BALANCES: Final = tuple(
     f"{side}_{balance}"
     for side in ("debit", "credit")
     for balance in ("debits_pending", "debits_posted", "credits_pending", "credits_posted")
 )
 _DTYPES: Final = {ACCOUNT: "<u4", UINT16: "<u2", INT64: "<i8"}
-# From this format version on, the tables of accounts and failed ids have more columns. As with the rows (rule 2 of
-# ledger/row.py), a segment gets this version only if one of its values needs it.
+# The format version that added columns such as `caller` to the tables of accounts and of refused ids. A segment gets
+# this version only if it has a value for one of them, so that other segments keep their digests.
 CALLERS_VERSION: Final = 4
 
 
 def _accounts(version: int) -> TableSchema:
     """Return the schema of the accounts table, which stores each account as it was when it was opened.
 
-    The column `first_row` has the number of the first transfer row after the opening.
+    The column `first_row` is the number of the ledger's next transfer row at that moment.
     """
     texts = ("id", "currency", "reference")
     numbers = {"code": "<u2", "flags": "<u2", "created_at": "<i8", "overdraft_limit": "<i8"}
@@ -117,9 +117,9 @@ def _accounts(version: int) -> TableSchema:
 
 
 def _failed(version: int) -> TableSchema:
-    """Return the schema of the table of failed ids: transfers that the ledger refused, and that have no other record.
+    """Return the schema of the `failed` table, which stores the ids of transfers that the ledger refused.
 
-    These are the refusals that depended on the ledger's state at that moment, such as insufficient funds.
+    It has only the refusals that depended on the ledger's state at that moment, such as insufficient funds.
     """
     if version < CALLERS_VERSION:
         return TableSchema("failed", ("id",), {})
@@ -127,10 +127,9 @@ def _failed(version: int) -> TableSchema:
 
 
 def sealed_columns(version: int) -> list[Column]:
-    """Return the columns of ledger/row.py that a segment of this version stores.
+    """Return those columns of the ledger's rows that a segment of this format version stores.
 
-    Values that follow from other rows (account ids, target ids and currencies) are not stored, because six strings per
-    row would cost three times as much as two.
+    Account ids, target ids and currencies are left out, since they can be looked up. They would triple the strings.
     """
     return [column for column in columns_of(version) if column.is_sealed]
 
@@ -148,7 +147,7 @@ def tables_of(version: int) -> tuple[TableSchema, TableSchema, TableSchema]:
     )
 
 
-# These schemas have every column that this release knows.
+# The schemas of the newest format version.
 TABLES: Final = tables_of(VERSIONS[-1])
 TRANSFERS, ACCOUNTS, FAILED = TABLES
 
@@ -175,7 +174,7 @@ class SegmentDigest:
 
 
 def genesis(cluster_id: str) -> bytes:
-    """Return the digest before the first segment. It depends on the cluster, so no two clusters share a chain."""
+    """Return the digest that the first segment is chained to. It is different for each cluster."""
     return hashlib.sha256(f"raftpay archive of {cluster_id}".encode()).digest()
 
 
@@ -198,7 +197,7 @@ class TableColumns:
 
     @property
     def last(self) -> int:
-        """The number after the last row that these columns hold."""
+        """The exclusive end of the row range: the last row's number plus 1."""
         return self.first + len(self)
 
     def add_to(self, digest: SegmentDigest) -> None:
@@ -210,9 +209,9 @@ class TableColumns:
 
 
 def _hashed(name: str, column: Numbers) -> Numbers:
-    """Return a column in the form in which it is hashed: `link` is narrowed to 32 bits while its values fit.
+    """Return a column in the form in which it is hashed. The column `link` is hashed as 32 bits if its values fit.
 
-    Early releases stored `link` in 32 bits, and a segment must have the same digest on all nodes.
+    Early releases stored that column in 32 bits, and a segment must have the same digest in every release.
     """
     is_narrow = name == "link" and (not len(column) or column.max() < 2**31)
     return column.astype("<i4") if is_narrow else column
@@ -222,18 +221,18 @@ def _hashed(name: str, column: Numbers) -> Numbers:
 class AccountMoves:
     """An index from each account to the rows of one segment that debit or credit it."""
 
-    # Each account that the rows name, once, in ascending order.
+    # The numbers of all accounts that the segment's rows debit or credit, ascending and without duplicates.
     accounts: Numbers
-    # Sorted by account and row. An entry is twice the row's position in the segment, plus 1 for a credit.
+    # Two entries for each row, sorted by account and then row: 2 * position for the debit, and 1 more for the credit.
     entries: Numbers
-    # The index at which each account's entries start, followed by the total number of entries.
+    # The index in `entries` at which each account's entries start, followed by the total number of entries.
     starts: Ints
 
 
 def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
-    """Build the index from accounts to rows, given each row's debited and credited account.
+    """Build the index from accounts to rows, given the debited and the credited account of each row.
 
-    Only a note row has the same account on both sides.
+    The two accounts of a row differ, except in NOTE rows, which move no money.
     """
     count = len(debits)
     # Each sort key has the account in its upper 32 bits and the entry in its lower 32 bits.
@@ -246,10 +245,10 @@ def moves_of(debits: Numbers, credits: Numbers) -> AccountMoves:
 
 
 def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> dict[str, Numbers]:
-    """Compute the balances of both accounts after each row, and return them as the BALANCES columns.
+    """Compute the balances of both accounts after each row, and return them as the columns named in BALANCES.
 
-    `numbers` has the rows' flags, amount and target_amount. `balances` has the balances of `moves.accounts` before the
-    first row (see `balances_of`), and is updated to the balances after the last row.
+    `numbers` has the columns flags, amount and target_amount. `balances` has the balances of `moves.accounts` before
+    the first row, and is updated in place to the balances after the last row.
     """
     flags, amounts, target_amounts = (numbers[name] for name in ("flags", "amount", "target_amount"))
     after = np.empty((len(BALANCES), len(flags)), "<i8")
@@ -261,7 +260,8 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
     firsts, ends = moves.starts[:-1], moves.starts[1:]
     sides = ((pending, False), (posted, False), (pending, True), (posted, True))
     for place, (change, is_of_credit) in enumerate(sides):
-        # The running sum over all accounts may overflow. Subtracting its value at an account's start undoes that.
+        # One cumulative sum runs over all accounts, and each account subtracts the sum before its first entry. The
+        # result is exact even if the cumulative sum wraps around.
         deltas = np.where(is_credit == is_of_credit, change[rows], 0)
         sums = np.cumsum(deltas)
         found = sums + np.repeat(balances[place] - sums[firsts] + deltas[firsts], ends - firsts)
@@ -302,12 +302,12 @@ class SegmentColumns:
 
     @property
     def ids(self) -> list[str]:
-        """All ids in the segment: first those of the transfers, then the failed ids."""
+        """All ids in the segment: first those of the transfers, then those of the refused transfers."""
         ids = self.transfers.texts["id"]
         return joined_texts((ids, self.failed.texts["id"])) if len(self.failed) else ids
 
     def digest(self, previous: bytes) -> bytes:
-        """Return the SHA-256 of all values, chained to the `previous` segment's digest (or to `genesis`)."""
+        """Return the SHA-256 of the `previous` segment's digest and all values of this segment."""
         digest = SegmentDigest(previous, version=self.version, number=self.number, time=self.time)
         for table in TABLES:
             self.tables[table.name].add_to(digest)
@@ -315,7 +315,7 @@ class SegmentColumns:
 
 
 def segment_of(rows: SegmentRows) -> SegmentColumns:
-    """Convert a complete segment of the ledger to columns. This may run in another thread while the ledger goes on."""
+    """Convert a complete segment of the ledger to columns. It is safe to call this from a background thread."""
     has_callers = any(rows.accounts.callers) or any(rows.accounts.first_rows) or any(rows.accounts.metadata)
     has_callers = has_callers or any(refusal != NO_REFUSAL for refusal in rows.refusals)
     version = max(rows.cells.version, CALLERS_VERSION if has_callers else FIRST_VERSION)
@@ -353,7 +353,7 @@ def segment_of(rows: SegmentRows) -> SegmentColumns:
 
 
 def _columns(table: TableSchema, first: int, cells: dict[str, Any]) -> TableColumns:
-    """Build the columns that the schema `table` names from `cells`, and ignore any other cells."""
+    """Build a table from the columns in `cells` that its schema names. Other columns are ignored."""
     texts = {name: joined_texts(pieces_of(cells[name])) for name in table.texts}
     return TableColumns(
         table, first, texts, {name: _numbers(cells[name], kind) for name, kind in table.numbers.items()}

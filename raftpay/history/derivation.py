@@ -1,7 +1,6 @@
-"""Builds the lookup files and index runs of fetched segments on background threads, before the archive adds them.
+"""Builds the lookup and index files of segments fetched from a peer, on background threads.
 
-The archive's own thread also verifies and merges, and could not keep up with the network. `Archive` later finds the
-finished files and uses them.
+On a single thread, a node that is catching up could not build them as fast as the segments arrive.
 """
 
 import os
@@ -20,14 +19,14 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk, RealDisk
 
 _PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-# Each thread holds a whole segment in memory, and more threads would only wait for the GIL.
+# More threads would gain nothing because of the GIL, and each needs the memory for a whole segment.
 _THREADS: Final = min(3, _PROCESSORS)
-# The queue is kept short, because after a crash the node must derive the queued segments before it starts to listen.
+# The most segments in the queue. It is small because, after a crash, the node must process them before it serves.
 _WAITING_MAX: Final = 8
 
 
 def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest) -> None:
-    """Write a segment's lookup file and index run. Raises CorruptionError if the segment is not as sealed."""
+    """Write a segment's lookup file and index file. Raises CorruptionError if its rows do not match its digest."""
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
     segment = chain_reader.segment(manifest)
     run_steps(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
@@ -36,7 +35,10 @@ def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: M
 
 
 class BackgroundDeriver:
-    """A queue of fetched segments whose lookup files and runs are being written. A simulated disk gets no threads."""
+    """Builds the lookup and index files for a queue of segments, on a pool of threads.
+
+    On a simulated disk it builds nothing and passes the segments through, so that the simulation has no threads.
+    """
 
     def __init__(self, disk: Disk, chain_reader: ChainReader) -> None:
         self._disk, self._chain_reader = disk, chain_reader
@@ -48,11 +50,10 @@ class BackgroundDeriver:
         return self._waiting[-1][0] if self._waiting else None
 
     def ready(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
-        """Queue `manifests`, which must follow `last`, and yield the queued segments in order as their files are
-        finished.
+        """Add `manifests` to the queue, and yield the queued segments in order as their files are finished.
 
-        With `waits`, wait for all segments; otherwise wait only while the queue is too long. An error of `derive` is
-        raised when its segment is next.
+        `manifests` must continue after `last`. With `waits`, this ends when the queue is empty, and otherwise as soon
+        as it is short enough. An error from a background thread is raised when its segment would be yielded.
         """
         for manifest in manifests:
             if not isinstance(self._disk, RealDisk):

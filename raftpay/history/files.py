@@ -50,7 +50,7 @@ def state_file(disk: Disk, name: str) -> StateFile:
 
 
 def try_open_derived(disk: Disk, name: str) -> DiskFile | None:
-    """Open a file that can be rebuilt. Return None if it is missing or unreadable, as after a copy by another user."""
+    """Open an index or lookup file. Return None if it is missing or unreadable, so that the caller rebuilds it."""
     try:
         return disk.open(name) if disk.exists(name) else None
     except StorageError as error:

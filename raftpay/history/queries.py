@@ -1,10 +1,10 @@
-"""Answers the ledger's queries about sealed rows from the archive's files. `SealedFiles` implements `SealedHistory`.
+"""Answers the ledger's queries about the rows that are no longer in memory, from the segment files on disk.
 
-Reading one row costs some ten microseconds and one to three pages. Ranges are read and filtered column by column.
-Queries run in short slices, and none waits for the disk on the event loop (index/read_cache.py). A corrupt lookup file
-is rebuilt from its segment once before a query fails.
+Reading one row costs about ten microseconds and one to three pages. A query is a generator that works in short slices,
+and never waits for the disk on the event loop (index/read_cache.py). If it finds a corrupt lookup file, it rebuilds the
+file and tries once more.
 
-`TargetSums` adds up the rows that *target* another row: those that post, void, expire or reverse it.
+A row *targets* another row if it posts, voids, expires or reverses it.
 """
 
 from array import array
@@ -42,7 +42,7 @@ from raftpay.ledger.slices import Slices
 # The total of a transfer's refunds is cached once there are at least this many of them.
 _MANY: Final = 4
 _FEW_ROWS: Final = 32
-# This many cached totals take about 15 MB. The least recently used one is evicted first.
+# The most refund totals in the cache, which then takes about 15 MB. The least recently used one is evicted first.
 _SUMS_MAX: Final = 65_536
 # Between two yields to the event loop, a query reads this many scattered rows, or scans this many consecutive ones.
 _SINGLE_ROWS: Final = 128
@@ -54,22 +54,24 @@ _Cells = list[tuple[int, ...]]
 
 
 class TargetSums:
-    """Adds up the sealed rows that post, void, expire or reverse a given transfer.
+    """Adds up the rows on disk that post, void, expire or reverse a given transfer.
 
     A payment may be refunded in any number of parts, and each refund needs the total of the earlier ones. So the totals
-    of transfers with many refunds are cached, and only newer rows are added. The cache is not part of the ledger's
-    state: after a restart each total is computed once, by scanning whole columns where the refunds are close together.
+    of transfers with many refunds are cached, and only newer rows are added to them. The cache is not persisted.
 
-    `read` runs a function that uses lookup files.
+    `read` runs a function that reads from disk, without blocking the event loop.
     """
 
     def __init__(self, archive: Archive, read: Callable[[Callable[[], _Cells]], Slices[_Cells]]) -> None:
         self._archive, self._read = archive, read
-        # Maps a transfer's row to the ordinal up to which its total has been computed, and to that total.
+        # Maps a transfer's row number to (position in the history up to which rows were added, their total).
         self._sums: OrderedDict[int, tuple[int, TargetTotals]] = OrderedDict()
 
     def of(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:
-        """Total the rows before `end` that post, void, expire or reverse each of `rows`. Omit rows without any."""
+        """For each of `rows`, total the rows numbered below `end` that post, void, expire or reverse it.
+
+        The result has no key for a row that nothing refers to.
+        """
         sealed, found = self._archive.sealed, dict[int, TargetTotals]()
         if not rows or min(rows) >= (end := min(end, sealed.end)):
             return found
@@ -90,7 +92,7 @@ class TargetSums:
         return found
 
     def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
-        """Look up `rows` by the index's fast path. Return None if they have much more than one match each."""
+        """Return the positions of the rows that may refer to `rows`. None means too many, or a corrupt index."""
         try:
             return self._archive.index.try_few(KeyKind.TARGET, PackedKeys.of_rows(rows), first, len(rows) + _MANY - 2)
         except CorruptionError:
@@ -118,9 +120,9 @@ class TargetSums:
         return found[row]
 
     def _add(self, found: dict[int, TargetTotals], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
-        """Read the rows at `ordinals`, and add to `found` those that target one of `rows`.
+        """Read the rows at the positions `ordinals`, and add each that settles or reverses one of `rows` to `found`.
 
-        Each row must be checked, because two keys may share a fingerprint.
+        The index matches by hash, so some of the positions may be false matches.
         """
         for first in range(0, len(ordinals), _SINGLE_ROWS):
             if first:
@@ -140,10 +142,9 @@ class TargetSums:
         return cells
 
     def _scan(self, found: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
-        """Scan consecutive `ordinals`, up to the end of their first segment, and add the rows that target `row` to
-        `found`.
+        """Scan a range of positions for rows that settle or reverse `row`, and add them to its total in `found`.
 
-        Return the ordinal at which to continue.
+        The scan stops at the end of a segment. Return the position at which to continue.
         """
         number, place = self._archive.sealed.place_of(ordinals.start)
 
@@ -172,14 +173,14 @@ Answer = TypeVar("Answer")
 
 
 class SealedFiles:
-    """Implements the ledger's `SealedHistory` on an archive's files. One thread may use it while another seals."""
+    """Answers the ledger's queries (`SealedHistory`) from an archive's files, even while another thread adds some."""
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._targets = TargetSums(archive, self._read)
         pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._movements)
         self._accounts = AccountHistory(archive, self._read, pager)
-        # A search with a limit of 0 is a prefetch. Its key and rows are kept here for the search that follows.
+        # The key and the rows of the last search with a limit of 0. Such a search only prefetches for the next one.
         self._prefetched: tuple[object, list[LedgerRow] | None] = None, None
 
     @property
@@ -187,7 +188,7 @@ class SealedFiles:
         return self._archive.segments
 
     def _read(self, answer: Callable[[], Answer]) -> Slices[Answer]:
-        """Run `answer`, repairing any damaged lookup file that it meets. All reads of lookup files go through here."""
+        """Call `answer` without blocking the event loop. If it hits a corrupt lookup file, rebuild that and retry."""
         return self._archive.read_cache.do(partial(self._repairing, answer))
 
     def _repairing(self, answer: Callable[[], Answer]) -> Answer:
@@ -209,7 +210,7 @@ class SealedFiles:
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         archive = self._archive
         hits = yield from archive.index.find(KeyKind.ID, PackedKeys.of(ids), archive.sealed.ordinals)
-        # Group the ids by the position at which the index says that they may be.
+        # Maps each position that the index returned to the ids that may be at that position.
         suspects: dict[int, list[str]] = {}
         for at, ordinal in hits:
             suspects.setdefault(ordinal, []).append(ids[at])
@@ -224,7 +225,7 @@ class SealedFiles:
         return found
 
     def _find_few(self, suspects: dict[int, list[str]]) -> dict[str, LedgerRow | FailedId]:
-        """Check a few candidate ids against the rows that the index points to, and return the real matches."""
+        """Read the row or refused id at each position in `suspects`, and return those that have a wanted id."""
         found: dict[str, LedgerRow | FailedId] = {}
         for ordinal, ids in suspects.items():
             number, place = self._archive.sealed.place_of(ordinal)
@@ -235,14 +236,17 @@ class SealedFiles:
         return found
 
     def _in_parts(self, ordinals: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
-        """Split sorted ordinals into (segment number, positions) groups, each small enough to read without yielding."""
+        """Group sorted positions in the history as (segment number, positions in it), with a limited size per group."""
         for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
             places = [place for _, place in group]
             for first in range(0, len(places), _ROWS_PER_SLICE):
                 yield number, places[first : first + _ROWS_PER_SLICE]
 
     def _find_at(self, number: int, places: Sequence[tuple[int, str]]) -> dict[str, LedgerRow | FailedId]:
-        """Check ascending (position, id) candidates against one segment, and return the ids that are there."""
+        """Return what is stored for each id that really is at its position in the segment `number`.
+
+        `places` has the candidates from the index as (position, id), in ascending order.
+        """
         end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
         self._archive.lookup(number).read_ahead([place for place, _ in places[:end]])
         there = self._archive.lookup(number).ids([place for place, _ in places[:end]])
@@ -255,7 +259,7 @@ class SealedFiles:
         return found
 
     def _failed(self, number: int, places: Sequence[tuple[int, str]]) -> Iterator[tuple[str, FailedId]]:
-        """Yield the candidates that match a refused transfer's id. Such ids are numbered after the segment's rows."""
+        """Yield the (position, id) candidates that match a refused transfer. Their positions follow the last row."""
         lookup = self._archive.lookup(number)
         manifest = lookup.header.manifest
         for place, id_ in places:
@@ -270,7 +274,7 @@ class SealedFiles:
 
     def end_before(self, time: int) -> Slices[int]:
         sealed = self._archive.sealed
-        # Read these before the search, because another thread may be sealing a new segment.
+        # Read these before the search, so that it stays consistent if another thread adds a segment meanwhile.
         count, end = len(sealed), sealed.end
         if (number := sealed.first_until(time)) >= count:
             return end
@@ -285,7 +289,7 @@ class SealedFiles:
         return self._targets.of(rows, end=end)
 
     def _rows_among(self, number: int, places: Sequence[int]) -> list[LedgerRow]:
-        """Read the rows at `places`, skipping positions past the last row, which a hash collision may give."""
+        """Read the rows at `places`. A hash collision can give the position of a refused id, which is skipped."""
         lookup = self._archive.lookup(number)
         places = [place for place in places if place < len(lookup)]
         lookup.read_ahead(places)
@@ -330,10 +334,10 @@ class SealedFiles:
         return found[: query.limit]
 
     def _try_few(self, kind: KeyKind, keys: PackedKeys, first: int) -> list[LedgerRow] | None:
-        """Return the rows that the index's fast path finds for `keys`, ascending; None if they are many or a file is
+        """Return the rows that may have `keys`, in ascending order. None means that they are many, or a file is
         corrupt.
 
-        Two keys may share a fingerprint, so the caller must check each row.
+        The index matches by hash, so the caller must check each row.
         """
         sealed = self._archive.sealed
         try:
@@ -345,7 +349,7 @@ class SealedFiles:
         return [row for row in rows if row is not None]
 
     def _row_at(self, number: int, place: int) -> LedgerRow | None:
-        """Read the row at `place` in a segment. Return None if the position is past the rows, among the failed ids."""
+        """Read the row at `place` in the segment `number`. Return None if that position belongs to a refused id."""
         lookup = self._archive.lookup(number)
         if place >= len(lookup):
             return None
@@ -410,7 +414,7 @@ class SealedFiles:
         return wanted
 
     def _movements(self, number: int, places: Sequence[int], ids: Sequence[str] | None = None) -> list[LedgerRow]:
-        """Read the rows at `places` of a segment, ascending or descending. Pass their `ids` if already read."""
+        """Read the rows at `places` in the segment `number`. If their ids are known, passing `ids` saves a read."""
         return list(map(LedgerRow, *_in_order(self._cells(number, places, _NUMBERS, ids)))) if places else []
 
     def _cells(

@@ -1,13 +1,14 @@
-"""Verifies sealed history in two ways: file checksums for the scrubber, and a full audit for `raftpay check --deep`.
+"""Verifies the history on disk: by file checksums for the scrubber, and by a full audit for `raftpay check --deep`.
 
-`check_file` and `check_derived` test whether a file still has the bytes that were written. The expected hash of each
-segment file is in memory (index/catalog.py), and derived files have a crc in each page. Both work in steps, for a
-thread off the event loop.
+`check_file` and `check_derived` test whether a file still has the bytes that were written. They are generators that
+yield between reads, and are meant for a background thread.
 
-`check_archive` checks each segment's link to the previous one and its rows against its digest. It also recomputes
-everything that follows from earlier rows: the balances after each row, the transfer that a row settles or reverses,
-that transfers stay within one currency, that no id occurs twice, that transactions are whole, that metadata is
-readable, and that a partly captured hold continues with the remainder. It only reads, so the node may be running.
+`check_archive` only reads, so it is safe beside a running node. It checks the hash chain, and then that:
+
+- the balances after each row follow from the earlier rows;
+- a row that settles or reverses a transfer matches it, and a partly captured hold continues with the remainder;
+- each transfer stays within one currency, and no id occurs twice;
+- transactions have all their legs, and metadata is valid.
 """
 
 import hashlib
@@ -60,7 +61,7 @@ def check_file(known: StateFile, open_file: OpenFile) -> Steps:
 
 
 def check_derived(name: str, open_file: OpenFile) -> Steps:
-    """Check a lookup file, run, catalog or file list. Raises CorruptionError, or StorageError if it is missing."""
+    """Check a rebuildable file, such as an index file. Raises CorruptionError, or StorageError if it is missing."""
     file = open_file(name)
     try:
         if name.endswith(LIST_SUFFIX):
@@ -71,7 +72,7 @@ def check_derived(name: str, open_file: OpenFile) -> Steps:
         file.close()
 
 
-# Ids are compared by their hashes. The seed may be fixed, because nobody wrote the archive to defeat this check.
+# Duplicate ids are detected by their hashes. A fixed seed is enough, as this check looks for faults and not attacks.
 _HASHER: Final = KeyHasher(0x5EED)
 _KINDS: Final = ("debits pending", "debits posted", "credits pending", "credits posted")
 
@@ -82,31 +83,31 @@ class SegmentFinding:
 
     manifest: Manifest
     problems: list[str]
-    # False for a segment that is still only in memory.
+    # False for a segment that is not yet written to disk.
     is_sealed: bool = True
 
 
 @dataclass(slots=True)
 class _EarlierRows:
-    """What the check has gathered from all rows before the current segment."""
+    """What the audit has to remember about the rows before the current segment, in order to check that segment."""
 
     # The four balances and the currency of each account, by account number.
     balances: list[Ints] = field(default_factory=lambda: [np.zeros(0, np.int64)] * 4)
     currencies: list[str] = field(default_factory=list)
-    # The number of the very first row.
+    # The number of the first row of the first segment, at which the arrays below begin.
     first_row: int = 0
     # The accounts and the amount of every row, as one array per segment.
     debits: list[Numbers] = field(default_factory=list)
     credits: list[Numbers] = field(default_factory=list)
     amounts: list[Ints] = field(default_factory=list)
-    # For a row that continues a hold, the amount captured before it; 0 for other rows. There is one array per segment.
+    # One array per segment. For a row that continues a hold, it has the amount captured so far, and otherwise 0.
     captured: list[Ints] = field(default_factory=list)
     # The hashes of all ids, in a few sorted arrays.
     ids: list[Fingerprints] = field(default_factory=list)
 
 
 def no_rows(_sealed: int) -> Iterable[SegmentColumns]:
-    """Return no segments. This is the default for callers that cannot supply the unsealed rows."""
+    """Return no segments. This is the default for the argument `unsealed` of `check_archive`."""
     return ()
 
 
@@ -115,7 +116,7 @@ CrossCheck = Callable[[Manifest, Sequence[Ints]], Iterable[str]]
 
 
 def no_cross_check(_manifest: Manifest, _closing: Sequence[Ints]) -> Iterable[str]:
-    """Report no problems. This is the default for callers that have nothing else to compare a segment with."""
+    """Report no problems. This is the default for the argument `cross_check` of `check_archive`."""
     return ()
 
 
@@ -125,14 +126,14 @@ class BalanceDifference:
 
     kind: str
     count: int
-    # The number of the first such account, its balance, and the balance that the rows give.
+    # The first account that differs, by number, with the balance that was found and the one that the rows give.
     account: int
     found: int
     expected: int
 
 
 def balance_differences(found: BalanceColumns, closing: Sequence[Ints]) -> Iterator[BalanceDifference]:
-    """Yield the differences between `found` and a segment's `closing` balances, which cover the same accounts."""
+    """Compare the balances `found` with those computed for a segment's end, `closing`, and yield the differences."""
     for kind, column, right in zip(_KINDS, found, closing, strict=True):
         wrong = np.flatnonzero(np.frombuffer(column, np.int64) != right)
         if len(wrong):
@@ -149,8 +150,9 @@ def check_archive(
 ) -> Iterator[SegmentFinding]:
     """Check all segments in order, and yield the result for each as soon as it is known.
 
-    After an unreadable segment, the rest are only compared with their digests. `cross_check` is called for each segment
-    whose balances are known. `unsealed` takes the number of sealed segments and returns the rows that follow them.
+    After an unreadable segment the balances are unknown, so later segments are only compared with their digests. Until
+    then, `cross_check` is called for each segment. `unsealed` is called with the number of segments on disk, and
+    returns the newer ones that exist only in memory.
     """
     chain_reader, history, is_whole = ChainReader(disk, store), _EarlierRows(), True
     number, digest = 0, genesis(cluster_id)
@@ -241,7 +243,7 @@ def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator
 
 
 def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
-    """Check that each adjustment or partial capture, and no other row, is followed by a hold of the remainder."""
+    """Check that each adjustment or partial capture of a hold is directly followed by a new hold of the remainder."""
     flags, amounts, totals = numbers["flags"], numbers["amount"], numbers["hold_total"]
     is_part = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
     ends = np.flatnonzero(is_part | (flags & (ADJUST | VOID) == ADJUST | VOID))
@@ -259,7 +261,7 @@ def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> I
 
 
 def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
-    """Check that each transaction's closing row follows its legs, and that no other row claims to be a leg.
+    """Check that each transaction's legs directly precede the row that closes it, and that no other row names it.
 
     A transaction never spans two segments.
     """
@@ -321,7 +323,7 @@ def _id_problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str
     """Yield a message if an id of this segment occurs twice in it, or occurred in an earlier segment."""
     ids = PackedKeys.of(segment.ids)
     hashes = np.sort(np.frombuffer(_HASHER.of(KeyKind.ID, ids), np.uint64)[ids.are_filled])
-    # A hash collision gives a false alarm only once in some hundred thousand archives of ten million ids.
+    # Equal hashes count as equal ids. With ten million ids, the chance of a false alarm is below 1 in 100,000.
     twice = int((hashes[1:] == hashes[:-1]).sum())
     for known in history.ids:
         twice += int((known[np.searchsorted(known, hashes).clip(max=len(known) - 1)] == hashes).sum())

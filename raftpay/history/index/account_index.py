@@ -1,10 +1,10 @@
-"""The account index, which says which segments have rows of an account. Their lookup files then say which rows.
+"""An on-disk index that says which segments contain rows of an account.
 
-Its runs have the format of runs.py. An entry is about one account and one group of 16 segments. In place of a
-fingerprint it has the account and the group's first segment, and in place of an offset it has a bit for each segment.
+Its files have the format of runs.py, with a different meaning for the entries. There is one entry for each account and
+group of 16 segments. The key is the account number and the group's first segment. The value has one bit per segment.
 
-No query depends on this index. A segment that no intact run covers may have rows of any account, and is searched
-directly. That applies to the newest few segments, and to any segment while `work` builds or repairs its run.
+The index only saves time. Segments that it does not cover are searched directly: the newest few, and any whose index
+file is damaged or still being built.
 """
 
 from collections.abc import Callable, Iterator
@@ -32,7 +32,7 @@ class AccountSegmentIndex(RunSet):
     """
 
     prefix = "accounts"
-    # A group has this many segments, at most 32. Wider groups shrink the index, but leave more segments unindexed.
+    # The segments per entry, at most 32. More would shrink the index, but new segments would wait longer to be indexed.
     width = 16
 
     def __init__(
@@ -79,14 +79,14 @@ class AccountSegmentIndex(RunSet):
             yield
         accounts, digest = np.flatnonzero(bits), self._sealed.headers[span[-1]].manifest.digest
         keys = accounts.astype(np.uint64) << np.uint64(_SEGMENT_BITS) | np.uint64(span[0])
-        # This index hashes nothing, so the header's seed field stores the group width. Its base and end are 0, so that
-        # a merge does not shift the bit masks as it would shift offsets.
+        # The header's `seed` field stores the group width, since this index hashes nothing. `base` and `end` are 0,
+        # because a merge adds the difference of the bases to each value, which would corrupt the bit masks.
         return RunHeader(self.width, span[0], span[-1], digest, 0, 0, len(keys), 0, 0, {}), [
             IndexEntries(keys, bits[accounts])
         ]
 
     def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
-        """Choose the next task. Merges go before new runs, so that indexing a long history keeps few files open."""
+        """Choose the next background task. Merging goes before indexing new segments, to keep few files open."""
         task, span = super()._next_task(fan_in), range(self.segments, self.segments + self.width)
         if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task

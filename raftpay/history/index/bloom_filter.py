@@ -1,8 +1,9 @@
-"""The Bloom filter of an index run, which rules out nearly all keys that are not in the run.
+"""The Bloom filter in each index file, which rules out nearly all keys that are not in that file.
 
-A key sets eight bits in one block of 64 bytes. The last word of a block is a checksum of the other words and of the
-block's position, so a block can be read and verified alone. The checksum is never 0, which marks a block in memory as
-not read yet. Blocks are in the order of the fingerprints. The blocks for ids come first, and only they are cached.
+A key sets eight bits in one block of 64 bytes. The last 32-bit word of a block is a checksum of its content and
+position, so a block can be read and verified alone. A checksum is never 0, so 0 marks a cached block as not yet read.
+
+The blocks are ordered by key hash. Those for transfer ids come first, and only those are cached.
 
 native/sealing_index.pxi has compiled versions of `fill` and `sift`, which are used if they were built.
 """
@@ -20,8 +21,8 @@ from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES
 
 BLOCK_BYTES: Final = 64
 BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
-# A false positive costs as much as a thousand negatives. Most runs are small, so they get more bits per id, for a false
-# positive rate of 1 in 10,000. Most ids are in a few large runs, whose rate is 1 in 700.
+# A false positive costs a thousand times as much as a filter test. Files with at most this many ids are numerous but
+# small, so they can afford a false positive rate of 1 in 10,000. Larger files save space with a rate of 1 in 700.
 _SMALL_IDS_MAX: Final = 1 << 22
 _IDS_PER_BLOCK_OF_SMALL: Final = 20
 _IDS_PER_BLOCK: Final = 32
@@ -88,8 +89,7 @@ def sift(
     memory: mmap | None,
     read: Callable[["array[int]"], bytes],
 ) -> "array[int] | None":
-    """Return the `places` (indexes into `hashes`) that pass the Bloom filter, in any order, or None if a block is
-    corrupt.
+    """Return those `places` (indexes into `hashes`) that pass the Bloom filter, in any order; None if it is corrupt.
 
     `memory` caches as many of the filter's first blocks as fit. `read` returns the blocks at given offsets of the file.
     """

@@ -1,8 +1,7 @@
-"""Holds what a node keeps in memory about each sealed segment: some 400 bytes, or 3 bytes for every 1,000 rows.
+"""Keeps a summary of each segment in memory (about 400 bytes), and stores these summaries in *catalog* files.
 
-Startup must not open a file for each segment. So this information is also written to a *catalog* file whenever the
-archive writes the file list for a group of segments. If a catalog is missing, startup reads the lookup files of its
-segments instead.
+A catalog covers a group of 256 segments, so that startup need not open a file for each segment. If a catalog is
+missing, startup reads the lookup files of its segments instead.
 """
 
 from array import array
@@ -35,7 +34,7 @@ _decode: Final = msgspec.msgpack.Decoder(SegmentSummary).decode
 
 
 class SegmentSummaries(Sequence[SegmentSummary]):
-    """A sequence of segment summaries that is kept encoded as msgpack, which takes a fifth of the memory."""
+    """A sequence of segment summaries, stored as msgpack because that takes a fifth of the memory of objects."""
 
     def __init__(self) -> None:
         self.encoded: list[bytes] = []
@@ -92,9 +91,11 @@ class SealedSegments:
     def __init__(self) -> None:
         self.headers = SegmentSummaries()
         self._columns = tuple(array("q") for _ in range(6))
-        # For each segment: its rows are [first, end); base is its first ordinal (see runs.py); account_end is the
-        # number of accounts at its end; time_min is the earliest time of its rows; time_end is the latest time of any
-        # row up to its end.
+        # One value per segment:
+        # - `firsts`, `ends`: its rows are [first, end).
+        # - `bases`: the number of rows and refused ids in all earlier segments.
+        # - `account_ends`: the number of accounts in the ledger at its end.
+        # - `time_mins`, `time_ends`: the earliest timestamp in it, and the latest in it or any earlier segment.
         self.firsts, self.ends, self.bases, self.account_ends, self.time_mins, self.time_ends = self._columns
 
     def __len__(self) -> int:
@@ -122,11 +123,11 @@ class SealedSegments:
 
     @property
     def end(self) -> int:
-        """The number after the last sealed row."""
+        """The exclusive end of the rows on disk: the last row's number plus 1."""
         return self.ends[len(self) - 1] if self else 0
 
     def segment_of_row(self, row: int) -> int:
-        """Return the number of the segment that holds a row, or 0 for a row before the first segment."""
+        """Return the number of the segment that contains a row, or 0 for a row before the first segment."""
         return max(0, bisect_right(self.firsts, row, hi=len(self)) - 1)
 
     def first_until(self, time: int) -> int:
@@ -138,13 +139,13 @@ class SealedSegments:
         return self.bases[number] + row - self.firsts[number]
 
     def place_of(self, ordinal: int) -> tuple[int, int]:
-        """Convert an ordinal (a count of all earlier rows and failed ids) to a segment number and a position in it."""
+        """Convert an ordinal (a position among all rows and refused ids) to (segment number, position in it)."""
         number = bisect_right(self.bases, ordinal, hi=len(self)) - 1
         return number, ordinal - self.bases[number]
 
     @property
     def ordinals(self) -> range:
-        """The range of ordinals in use. Ordinals number the rows and failed ids of all segments consecutively."""
+        """The range of ordinals in use. Ordinals number each segment's rows and then its refused ids, consecutively."""
         if not self:
             return range(0)
         last = self.headers[-1].manifest
@@ -152,5 +153,5 @@ class SealedSegments:
 
 
 def _encoded(manifest: Manifest, files: list[StateFile]) -> bytes:
-    # Copy the bytes, because the encoder's result may keep the spare capacity that it has allocated.
+    # Copy the result to free unused memory: msgspec may return it in a larger buffer than it needs.
     return bytes(memoryview(msgspec.msgpack.encode(SegmentSummary(manifest, files))))

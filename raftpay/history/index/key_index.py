@@ -1,12 +1,12 @@
-"""The on-disk index that maps a key, such as a transfer's id or reference (keys.py), to the sealed rows that have it.
+"""The on-disk index that maps a key, such as a transfer's id or reference (keys.py), to the rows that have it.
 
-The index is a log-structured merge tree. Each segment adds a run (runs.py), and run_set.py merges the runs, so there
-are about a dozen. Only their headers and a cache (read_cache.py) are in memory.
+The index is a log-structured merge tree. Each segment adds a sorted file, called a *run*, and merging keeps their
+number at about a dozen. Only the runs' headers and a cache are in memory.
 
-An id is ruled out of a run by the run's smallest and largest ids, or else by one block of its Bloom filter. The newest
-filters are cached first, because they are the smallest and each filter saves the same one read.
+A search for an id skips a run if the id is outside the run's range of ids, or fails its Bloom filter. The cache prefers
+the newest runs' filters: they are the smallest, and every cached filter saves one disk read per search.
 
-`work` rebuilds a corrupt run from its segments. Until then, a read that meets the damage searches those segments
+`work` rebuilds a corrupt run from its segments. Until then, a search that hits the damage reads those segments
 directly. One thread adds and merges runs, while any other thread may read.
 """
 
@@ -50,7 +50,7 @@ _SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
 _SORTED_MIN: Final = 512
 _SAMPLED: Final = 32
-# Each new entry pays for the work of merging it through this many levels, so that merges keep up with sealing.
+# Adding a segment does enough merge work to pass its entries through this many levels, so that merges keep up.
 _LEVELS: Final = 8
 
 Found = TypeVar("Found")
@@ -62,8 +62,8 @@ class KeyIndex(RunSet):
     """An index from keys, such as ids and references, to sealed rows. It covers every segment of the archive."""
 
     prefix = IDS
-    # The runs of this many newest segments are not merged. A restarting node applies the log entries of those segments
-    # again and must skip their runs; in a merged run it would find every id that it is about to add.
+    # The index files of this many newest segments are not merged. After a restart, the node replays the log entries of
+    # those segments, and its duplicate check must skip their ids. It can skip only whole files.
     unmerged = 4
 
     def __init__(self, disk: Disk, read_cache: ReadCache, source: ReadSegment) -> None:
@@ -75,7 +75,7 @@ class KeyIndex(RunSet):
     # ---- Searching the index
 
     def suspects(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
-        """Return the ids that the Bloom filters cannot rule out of the first `segments` segments."""
+        """Return those `ids` that may be in the first `segments` segments, according to the Bloom filters."""
         packed = PackedKeys.of(ids)
         places = places_within(packed, None, self._bounds)
         if not places:
@@ -87,8 +87,7 @@ class KeyIndex(RunSet):
             places = array("q", unsorted[np.asarray(hashes)[unsorted].argsort()].tobytes())
 
         def sift(some: "array[int]", run: IndexRun) -> "array[int]":
-            # A run's smallest and largest id cannot rule out random ids. If a sample lies entirely between them, skip
-            # that test for the other ids.
+            # Checking ids against the run's id range is useless for random ids. Skip it if it rejects none of a sample.
             if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
                 return run.sift(hashes, some)
             return run.sift(hashes, places_within(packed, some, run.head.bounds))
@@ -103,10 +102,10 @@ class KeyIndex(RunSet):
     def find(
         self, kind: KeyKind, keys: PackedKeys, among: range, count: int | None = None
     ) -> Slices[list[tuple[int, int]]]:
-        """Look up several keys. Return pairs of a key's position in `keys` and an ordinal in `among` that may have the
-        key.
+        """Look up several keys. Return (index in `keys`, ordinal) for each row that may have one of them.
 
-        `count` limits the matches for each key in each run.
+        An ordinal is a row's position in the whole history, counting refused ids too. Only ordinals in `among` are
+        returned, and at most `count` for each key from each index file.
         """
         hashes = self.hasher.of(kind, keys)
 
@@ -127,7 +126,7 @@ class KeyIndex(RunSet):
         return found
 
     def walk(self, kind: KeyKind, key: str | PackedKeys, among: range, count: int) -> Slices[list[int]]:
-        """Return the first `count` ordinals in `among`, ascending or descending, whose rows may have the key."""
+        """Return the positions (ordinals) of the first `count` rows that may have the key, in the order of `among`."""
         hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
         (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
 
@@ -139,15 +138,16 @@ class KeyIndex(RunSet):
         return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
 
     def try_few(self, kind: KeyKind, keys: PackedKeys, first: int, count_max: int) -> list[int] | None:
-        """Quickly look up a few keys, and return the ordinals that may have them, at least those from `first` on.
+        """Look up keys that are expected to have few matches, and return the positions (ordinals) of possible matches.
 
-        Return None if there are more than `count_max`, or if a Bloom filter is corrupt. Call this within
-        `ReadCache.do`. Raises PageDamagedError without starting a repair, which is left to `find` and `walk`.
+        Positions below `first` may be left out. Return None if there are more than `count_max`, or if a Bloom filter is
+        corrupt. Call this within `ReadCache.do`. Unlike `find`, it raises PageDamagedError and starts no repair.
         """
         hashes, found, is_whole = self.hasher.of(kind, keys), list[int](), True
         for run in self.runs:
             if run.head.end > first:
-                # Most keys are in the oldest run, and its filter costs as much to read as a leaf, so skip the filter.
+                # Skip the oldest run's Bloom filter: the key is probably in that run, so the filter would waste a read.
+                # That is not so for TARGET keys, which mostly do not exist.
                 ordinals = run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0)
                 is_whole &= ordinals is not None
                 found += ordinals or ()
@@ -158,9 +158,9 @@ class KeyIndex(RunSet):
         return found
 
     def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
-        """Call `ask` on each run that begins within the first `segments` segments, and return all results in any order.
+        """Call `ask` on each index file that begins within the first `segments` segments, and collect the results.
 
-        If a run is damaged, its segments are searched directly.
+        A damaged file is replaced by a temporary index of its segments, which is built in memory.
         """
 
         def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
@@ -196,7 +196,7 @@ class KeyIndex(RunSet):
     # ---- Adding segments to the index
 
     def _accepts(self, head: RunHeader) -> bool:
-        """Return whether a run on disk was hashed with the index's seed. The first run that is loaded sets the seed."""
+        """Return whether an index file uses this index's hash seed. The first file that is loaded sets that seed."""
         if not self._waiting:
             self.hasher = KeyHasher(head.seed)
         return head.seed == self.hasher.seed
@@ -206,7 +206,7 @@ class KeyIndex(RunSet):
         return segment_run(self.hasher, *self._source(span[0]))
 
     def add(self, segment: SegmentColumns, manifest: Manifest) -> Steps:
-        """Index the next segment and do a share of the merge work. After a DiskFullError, call it again."""
+        """Index the next segment, and advance the pending merges. After a DiskFullError, call it again."""
         assert manifest.number == self.segments
         head, entries = segment_run(self.hasher, segment, manifest)
         yield
@@ -215,10 +215,10 @@ class KeyIndex(RunSet):
         yield from self._added(head, self.fan_in)
 
     def take(self, manifest: Manifest) -> Generator[None, None, bool]:
-        """Add the next segment's run if a background thread has already written it, and return whether that was so.
+        """Add the next segment's index file if a background thread has already written it. Return whether it had.
 
-        More segments are about to follow, so merges skip every other level. `work` does the remaining merges
-        afterwards.
+        This happens while catching up, so it saves work by merging 16 files at once instead of 4. Later calls of `work`
+        merge what is left.
         """
         span = range(self.segments, self.segments + 1)
         head = self._head(span)

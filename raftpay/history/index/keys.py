@@ -1,18 +1,18 @@
-"""Defines the keys by which sealed rows are indexed, and hashes them to 64-bit fingerprints. This module does no I/O.
+"""Defines the keys by which rows are indexed, and hashes them to 64-bit *fingerprints*. This module does no I/O.
 
 | kind | key | maps to |
 | --- | --- | --- |
-| ID | an id | its row, or its position among the failed ids |
+| ID | a transfer's id | its row, or its position among the refused ids |
 | REFERENCE | a reference that is not empty | the transfers that have it |
 | PAIR | a key-value pair of metadata, as stored in JSON | the transfers that have it |
 | TARGET | a row's number | the rows that post, void, expire or reverse it |
-| VALUE | a `ValueKey` as a number | the rows with such a value date |
+| VALUE | an account and a range of days (`ValueKey`) | the account's rows with a value date in that range |
 
-The hash's seed is known only to this node, so that nobody can choose keys that collide. Readers still compare each
-match with the row itself. The highest bit of a fingerprint is 0 only for ids, which every command looks up.
+Only this node knows the hash's seed, so nobody can choose keys that collide. Readers still check each match against the
+row itself. A fingerprint's highest bit is 0 only for ids, so the ids, which are looked up most, sort together.
 
-Ids also have *bounds*: the smallest and the largest id of each family. A family is either the UUIDs of version 7, or
-all other ids of one length. So new ids that rise with time fall outside the bounds, whatever other kinds of ids exist.
+The index also keeps the smallest and the largest id (the *bounds*), so that ids that increase over time are known to be
+new without a lookup. Separate bounds are kept for each *family* of ids: UUIDs of version 7, and other ids by length.
 
 native/sealing_index.pxi has compiled versions of some of these functions, which are used if they were built.
 """
@@ -134,7 +134,7 @@ def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
 
 
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
-    """Return the smallest id ranges that include all of the given ranges."""
+    """Merge several sets of id ranges into one, which has the overall smallest and largest id of each kind of id."""
     found: Bounds = {}
     for bounds in all_bounds:
         for family, (least, greatest) in bounds.items():
@@ -144,7 +144,7 @@ def widest(all_bounds: Iterable[Bounds]) -> Bounds:
 
 
 def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds: Bounds) -> "array[int]":
-    """Return the `places` (indexes of ids; None for all) whose ids lie within the ranges `bounds`."""
+    """Return the indexes of the packed ids that lie within `bounds`. Only `places` are tested, or all if it is None."""
     found = array("q")
     for place in range(len(ends)) if places is None else places:
         id_ = data[ends[place - 1] if place else 0 : ends[place]]
@@ -178,7 +178,7 @@ class IndexEntries:
 def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries, Bounds]:
     """Return the index entries for all keys of a segment, and the ranges of its ids.
 
-    An entry's offset counts the segment's rows first, then its failed ids.
+    An entry's offset is its row's position in the segment. The ids of refused transfers are numbered after the rows.
     """
     ids = PackedKeys.of(segment.ids)
     named = np.flatnonzero(ids.are_filled)
@@ -213,7 +213,7 @@ def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> PackedKe
 
 
 def key_of(query: RowQuery) -> tuple[KeyKind, PackedKeys]:
-    """Return the kind of index key and the key itself under which the rows of this query are found."""
+    """Return the kind of key and the key to look up in the index for this query."""
     if (key := query.value_key) is not None:
         return KeyKind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
     if query.target is not None:
@@ -228,8 +228,8 @@ def _array(hashes: "array[int]") -> Fingerprints:
 def _sorted(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
     """Sort entries by fingerprint and offset.
 
-    The fast path stores each entry's index in the fingerprint's lowest bits and sorts those numbers, which is faster
-    than argsort. In the rare case that the order comes out wrong, an exact sort follows.
+    For speed, the lowest bits of each fingerprint are replaced by the entry's index, and those numbers are sorted
+    instead of calling argsort. If dropping the bits has spoiled the order, which is rare, an exact sort follows.
     """
     low = np.uint64((1 << len(hashes).bit_length()) - 1)
     keys = hashes & ~low

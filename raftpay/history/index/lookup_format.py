@@ -1,11 +1,11 @@
-"""Defines and writes a segment's lookup file, which makes it fast to read single rows by position or by account.
+"""Defines and writes a segment's *lookup file*: a second copy of its rows, laid out for reading single rows quickly.
 
-Parquet takes milliseconds per row and this file takes microseconds, which is all that a retry or a refund of an old
-transfer may cost the event loop. The file is built from the segment on this machine, and rebuilt if lost or corrupt.
+Reading one row takes milliseconds from Parquet and microseconds from this file. The event loop needs that speed when an
+old transfer is retried or refunded. Each node builds the file from the segment, and rebuilds it if it is lost.
 
 Rows have a fixed width. Each number is stored minus its column's minimum, in as few bytes as the column's range needs.
-If all ids are UUIDs, they take 16 bytes each. There are few distinct callers, so a row stores an index into a list of
-their names. Accounts are stored by number, since the ledger knows their ids. lookup_reader.py reads the file.
+If all ids are UUIDs, they take 16 bytes each. Accounts, and the clients that sent the transfers (*callers*), are stored
+as numbers instead of names. lookup_reader.py reads the file.
 """
 
 import binascii
@@ -39,12 +39,12 @@ from raftpay.storage.disk import DiskFile
 from raftpay.storage.snapshots import StateFile
 
 UUID_BYTES: Final = 16
-# Readers keep every 512th account of the file's sorted account list in memory, to find the part to read.
+# Readers keep every 512th entry of the file's sorted list of accounts in memory, so a search reads only one part of it.
 HEAD_STRIDE: Final = 512
-# The header has this many position hints for each text column. Those of four columns still fit into the first page.
+# The number of position hints (`LookupHeader.marks`) per text column. Those of four columns fit into one page.
 MARKS: Final = 128
-# A segment with fewer rows stores its account entries in three bytes. Older releases expect four bytes, so segments in
-# the formats that they can read keep four.
+# In a segment with fewer rows than this, an entry of the index from accounts to rows takes three bytes instead of four.
+# Segments in the formats of older releases always use four, so that those releases can read them.
 _SHORT_ENTRIES_ROWS: Final = 1 << 23
 _MAGIC: Final = b"raftpayL"
 _HEAD: Final = struct.Struct("<8sII")
@@ -81,14 +81,14 @@ class LookupHeader(msgspec.Struct, frozen=True, array_like=True):
     time_max: int
     # Whether no row has an earlier time than the row before it.
     is_ascending: bool
-    # Whether every row that has an id has a UUID in canonical form.
+    # Whether all ids are UUIDs in canonical form, and are therefore stored as 16 bytes each.
     has_uuids: bool
     row_bytes: int
     # The position of each number column within a row, in the order of the table's schema.
     fields: list[LookupField]
     sections: dict[str, LookupSection]
-    # Optional hints that let a reader guess where a row's string is. A text section is cut into `MARKS` equal parts,
-    # and each hint (4 bytes) is the row that owns the first byte of a part.
+    # For each text column, optional hints from which a reader estimates where a row's string is, to prefetch it. The
+    # column's bytes are cut into `MARKS` equal parts. Each hint (4 bytes) is the row at which one part begins.
     marks: dict[str, bytes] = {}
 
 
@@ -138,8 +138,8 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
         sections=sections,
         marks=marks,
     )
-    # Older formats are written as older releases wrote them: a manifest of the first version has no `version` field,
-    # and a header before CALLERS_VERSION has no `marks`.
+    # Omit the fields that the segment's format version lacks, so that older releases can read the header. The first
+    # version has no `version` in the manifest, and versions before CALLERS_VERSION have no `marks`.
     stored_manifest = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
     body = msgspec.msgpack.encode(
         (stored_manifest, *astuple(header)[1 : None if segment.version >= CALLERS_VERSION else -1])
@@ -149,10 +149,9 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
 
 
 def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupHeader, int]:
-    """Return a lookup file's header and the offset at which its sections start. `pages` may be a reader of the same
-    file.
+    """Return a lookup file's header and the offset of its first section. If given, `pages` is used to read the file.
 
-    Raises CorruptionError, also for another format version, so that such a file is rebuilt like a corrupt one.
+    Raises CorruptionError if the file is damaged or has an unknown format version. Either way it is then rebuilt.
     """
     pages = pages or PagedFile(file)
     magic, version, length = _HEAD.unpack(pages.read(_HEAD.size, 0))
@@ -160,7 +159,7 @@ def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupH
         raise CorruptionError(f"{file.name}: not a lookup file, or one of another version")
     try:
         header = _decode_header(pages.read(length, _HEAD.size))
-    except ValueError as error:  # msgspec's decoding errors are ValueErrors.
+    except ValueError as error:
         raise CorruptionError(f"{file.name}: the header cannot be decoded: {error}") from error
     return header, page_multiple(_HEAD.size + length)
 
@@ -180,7 +179,7 @@ def _pack_rows(columns: TableColumns) -> tuple[list[LookupField], memoryview]:
     for field, name in zip(fields, columns.table.numbers, strict=False):
         if not field.width:
             continue
-        # The difference of two signed 64-bit numbers fits into an unsigned one.
+        # The subtraction may wrap around, but its bits are still right when read as an unsigned number.
         differences = np.subtract(columns.numbers[name], field.least, dtype=np.int64).astype("<i8", copy=False)
         (native.sealing.put_cells if native.IS_COMPILED else put_cells)(differences, rows, field.offset, field.width)
     return fields or [LookupField(0, 0, 0) for _ in columns.table.numbers], memoryview(rows.reshape(-1).data)
@@ -198,10 +197,9 @@ def _pack_texts(texts: Sequence[str]) -> tuple[bytes, bytes]:
 
 
 def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
-    """Dictionary-encode a column: return its distinct strings, and each row's index into them in as few bytes as
-    needed.
+    """Dictionary-encode a column: return its distinct strings, and each row's index into that list as bytes.
 
-    If all rows have the same string, no indexes are returned.
+    The indexes are as narrow as possible, and are empty if all rows have the same string.
     """
     if not len(texts) or len({*extremes_of(texts, slice(0, len(texts)))}) == 1:
         return list(texts[:1]), b""
@@ -215,7 +213,7 @@ def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
 
 
 def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
-    """Remove note rows from the index of rows by account, because notes appear in no account's history."""
+    """Return the index from accounts to rows without the NOTE rows, which move no money and appear in no statement."""
     is_note = flags == NOTE
     if not is_note.any():
         return moves
@@ -233,9 +231,9 @@ def _pack_uuids(ids: Sequence[str], numbers: dict[str, Numbers]) -> bytes | None
 
 
 def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
-    """Convert concatenated UUID strings to 16 bytes per row, with zeros for the rows that `is_named` does not mark.
+    """Convert concatenated UUID strings to 16 bytes per row. Rows for which `is_named` is 0 have no id and get zeros.
 
-    Return None unless `data` is exactly one lower-case UUID for each marked row.
+    Return None unless `data` has exactly one lower-case UUID for each of the other rows.
     """
     count, digits = int(np.count_nonzero(is_named)), data.translate(None, b"-ABCDEF")
     if (len(data), len(digits)) != (_UUID_CHARACTERS * count, 2 * UUID_BYTES * count):
@@ -251,7 +249,7 @@ def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
 
 
 def _pack_moves(moves: AccountMoves) -> dict[str, bytes]:
-    """Return the sections that list the segment's accounts and each account's entries (see `AccountMoves`)."""
+    """Return the file sections that store the index from accounts to their rows, by section name."""
     return {
         "accounts": moves.accounts.tobytes(),
         "account_heads": moves.accounts[::HEAD_STRIDE].tobytes(),

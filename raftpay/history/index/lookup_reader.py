@@ -1,7 +1,6 @@
-"""Reads a segment's lookup file (lookup_format.py): rows by position, the rows of an account, ids and failed ids.
+"""Reads a segment's rows from its lookup file (lookup_format.py), by position or by account.
 
-Many rows are read at once and decoded column by column, and strings only on request. Every page that is read is
-verified. A `place` is a row's position in the segment, counted from 0.
+Every page that is read is verified by its checksum. A `place` is a row's position in the segment, counted from 0.
 """
 
 import struct
@@ -23,9 +22,9 @@ from raftpay.ledger.results import NO_REFUSAL, Refusal
 from raftpay.ledger.row import COLUMNS, EXPIRY, NO_LINK, NOTE, TEXT, Column
 from raftpay.storage.disk import DiskFile
 
-# Rows that are further apart than this are read separately, instead of with everything between them.
+# Rows that are at most this many rows apart are fetched with one read, together with the rows between them.
 _GAP_ROWS: Final = 256
-# Strings are read separately if they are on average more than this many bytes apart.
+# Strings that are on average at most this many bytes apart are fetched with one read.
 _GAP_BYTES: Final = 16 * 1024
 # Up to this many rows, plain Python is faster than calling numpy.
 _FEW: Final = 16
@@ -34,7 +33,7 @@ _BY_ROW: Final = {
     "rows",
     *(name for one in COLUMNS if one.name in TRANSFERS.texts for name in (one.plural, f"{one.name}_ends")),
 }
-# A section counts as dense if it has at least this many bytes per row, as an array of end offsets does.
+# A section with at least this many bytes per row is assumed to be evenly filled, so a row's offset can be estimated.
 _DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
@@ -58,14 +57,14 @@ class LookupFile:
         self._pages = PagedFile(file, read_cache)
         self.header, self._start = read_header(file, self._pages)
         self._heads: list[int] | None = None
-        # Collect the text columns that are not entirely empty, each with its section and the offset of its end offsets.
+        # `_varying` has (name, section, file offset of the end offsets) for each text column that is not all empty.
         found = self.header.sections
         self._varying = [
             (name, plural, self._start + found[ends].start)
             for name, plural, ends in _TEXTS
             if ends in found and found[ends].size
         ]
-        # A cache of the caller names that have been read, by their index in the file's list of names.
+        # The client names read so far for the column `caller`, by the number under which the rows refer to them.
         self._caller_names: dict[int, str] = {}
         stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
         # A column that was introduced after the segment was written reads as 0 in every row.
@@ -77,7 +76,7 @@ class LookupFile:
 
     @cached_property
     def compiled(self) -> "native.paging.File":
-        """A handle through which the compiled pager reads this file."""
+        """This file as an object for the compiled code in native/paging.pyx, which reads an account's rows."""
 
         def place(name: str) -> tuple[int, int]:
             found = self.header.sections.get(name)
@@ -94,7 +93,7 @@ class LookupFile:
     def read_ahead(self, places: Sequence[int]) -> None:
         """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
         rows, sections = len(self), self.header.sections
-        # Sparse text columns are skipped unless they have position hints, because their pages cannot be guessed.
+        # Prefetch only the sections in which a row's offset can be estimated: those with hints, and evenly filled ones.
         names = [
             name
             for name, found in sections.items()
@@ -103,7 +102,7 @@ class LookupFile:
         self._pages.read_ahead(self._guess(name, place) for name in names for place in places)
 
     def _guess(self, name: str, place: int) -> int:
-        """Estimate the file offset of a row's value in a section, by interpolating between the header's hints."""
+        """Estimate the file offset of the row's value in the section `name`, assuming that values are evenly spread."""
         section, marks = self.header.sections[name], memoryview(self.header.marks.get(name, bytes(4))).cast("I")
         part = max(0, bisect_right(marks, place) - 1)
         first, end = marks[part], marks[part + 1] if part + 1 < len(marks) else len(self)
@@ -111,13 +110,13 @@ class LookupFile:
         return self._start + section.start + int(section.size * share)
 
     def row(self, place: int) -> dict[str, Any]:
-        """Return all cells of one row by column name, usually with a single round of disk reads."""
+        """Return one row as a dict by column name. Its pages are usually all fetched in one batch of disk reads."""
         header, start = self.header, self._start
         sections, width = header.sections, header.row_bytes
         spans = [(width, start + sections["rows"].start + place * width)]
         if header.has_uuids:
             spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
-        # A string starts where the previous one ends, so read both end offsets. The first row has only its own.
+        # For each string, read the previous row's end offset (its start) and its own. Row 0 starts at 0.
         spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
         has_callers = header.manifest.version >= CALLERS_VERSION
         if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
@@ -195,7 +194,7 @@ class LookupFile:
     # ---- Text columns
 
     def id(self, place: int) -> str:
-        """Return the id of the transfer at `place`, or "" if the row is the expiry of a hold."""
+        """Return the id of the row at `place`, or "" if it has none, like the expiry of a hold."""
         return self.ids((place,))[0]
 
     def ids(self, places: Sequence[int]) -> list[str]:
@@ -222,7 +221,7 @@ class LookupFile:
         return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
 
     def texts(self, column: Column, places: Sequence[int]) -> list[str]:
-        """Return the values of a text column other than the id for the rows at `places`."""
+        """Return the values of a text column for the rows at `places`. For the id column, use `ids` instead."""
         if column.since > self.header.manifest.version:
             return [""] * len(places)
         if column.name == "caller":
@@ -295,7 +294,7 @@ class LookupFile:
         return accounts.compress(starts[:-1] < starts[1:])
 
     def entries(self, account: int) -> range:
-        """Return the account's range in the segment's list of rows by account; empty if it has no rows here."""
+        """Return the range of the account's entries in the index from accounts to rows, which may be empty."""
         if self._heads is None:
             size = self.header.sections["account_heads"].size
             self._heads = np.frombuffer(self._read("account_heads", 0, size), "<u4").tolist()
@@ -322,7 +321,7 @@ class LookupFile:
         return entries[start:end]
 
     def entry_places(self, entries: range) -> list[int]:
-        """Return the row positions that a range of one account's entries point to, in the order of the range."""
+        """Return the row position for each of these `entries` of the index from accounts to rows, in the same order."""
         first, last = min(entries[0], entries[-1]), max(entries[0], entries[-1]) + 1
         section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
         data = self._read(section, first * width, (last - first) * width)
@@ -346,7 +345,7 @@ def _uuid_of(digits: str) -> str:
 
 
 def _uuids_of(digits: str, places: Ints) -> list[str]:
-    """Format as UUIDs the ids at `places` in a string that has 32 hexadecimal digits for each id."""
+    """Return the ids at the indexes `places` as UUID strings. `digits` has 32 hexadecimal digits for each id."""
     lines = np.tile(_UUID_LINE, (len(places), 1))
     lines[:, _UUID_DIGITS] = np.frombuffer(digits.encode(), np.uint8).reshape(-1, 2 * UUID_BYTES)[places]
     return lines.tobytes().decode().split()

@@ -1,8 +1,8 @@
 """Stores bytes in pages with a checksum each, so that a small part of a large file can be read and verified.
 
-Each page of 4096 bytes ends with the crc32c of the rest. The crc is seeded with the page number and the crc of the
-first page, which identifies the file. So a read detects a corrupt page, and also one in the wrong position or the wrong
-file. Offsets do not count the crcs. Lookup files, catalogs and index runs are stored this way.
+Each page of 4096 bytes ends with a crc32c of its content. The crc is seeded with the page number and with the first
+page's crc, which identifies the file. So a read also detects a page that is in the wrong position or the wrong file.
+The offsets that callers pass refer to the content alone, without the crcs.
 """
 
 import struct
@@ -30,7 +30,7 @@ _STEP_PAGES: Final = 64
 class PagedContent:
     """Lays out sections of bytes as checksummed pages. Each section starts on a new page and is padded with zeros.
 
-    Iterating yields parts of about a megabyte, which are computed anew each time.
+    Iterating yields the file's bytes in parts of about a megabyte.
     """
 
     def __init__(self, *sections: bytes | memoryview) -> None:
@@ -58,7 +58,7 @@ def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
 
 
 def _crc_of(content: bytes | memoryview, number: int, first_crc: int) -> int:
-    """Return a page's checksum, seeded with its number and the first page's checksum (with 0 for page 0)."""
+    """Return a page's checksum, seeded with the page number plus the first page's checksum (0 for page 0)."""
     return crc32c(content, (first_crc + number) & 0xFFFFFFFF if number else 0)
 
 
@@ -77,7 +77,7 @@ def with_checksums(contents: NDArray[np.uint8], first: int, start: bytes) -> byt
 
 
 def page_multiple(size: int) -> int:
-    """Round `size` up to a whole number of pages, not counting their checksums."""
+    """Round `size` up to a multiple of CONTENT_BYTES, the number of bytes that fit into one page."""
     return -(-size // CONTENT_BYTES) * CONTENT_BYTES
 
 
@@ -90,7 +90,7 @@ class PageDamagedError(CorruptionError):
 
 
 def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
-    """Read and verify all pages, in steps. Raises PageDamagedError."""
+    """Verify all pages of a file, yielding after every `step_pages` pages. Raises PageDamagedError."""
     pages = PagedFile(file)
     count, rest = divmod(file.size(), PAGE_BYTES)
     for first in range(0, count, step_pages):
@@ -102,9 +102,9 @@ def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
 
 
 class PagedFile:
-    """Reads and verifies the pages that `PagedContent` wrote. Raises PageDamagedError. Single pages are cached.
+    """Reads a file of checksummed pages, and raises PageDamagedError for a corrupt one. Single pages are cached.
 
-    `start` is the file's first section, if the caller knows it. The pages of any other file then count as corrupt.
+    `start` is the file's expected header, if known. If the file has another header, all its pages count as corrupt.
     """
 
     def __init__(self, file: DiskFile, read_cache: ReadCache | None = None, *, start: bytes | None = None) -> None:
@@ -145,7 +145,7 @@ class PagedFile:
         return [content[cut] for cut in cuts]
 
     def _content(self, data: memoryview, place: int, number: int) -> memoryview:
-        """Verify page `number` of the file, which is at index `place` in `data`, and return its content."""
+        """Verify page `number` of the file, which is page `place` of the buffer `data`, and return its content."""
         start = place * PAGE_BYTES
         content, crc = data[start : start + CONTENT_BYTES], data[start + CONTENT_BYTES : start + PAGE_BYTES]
         if crc != _CRC.pack(_crc_of(content, number, self.first_crc or 0)):

@@ -1,9 +1,8 @@
-"""The cache for lookup files and index runs, and the way to read them without ever blocking the event loop.
+"""Caches pages of lookup and index files, and runs reads of them without ever blocking the event loop.
 
-`ReadCache.do` first tries a function on the calling thread, with only the data in this cache and in the kernel's. If
-the function would have to wait for the disk, it is aborted and run again as a background job (ledger/slices.py). So the
-function must change nothing before its last read. Only one function runs at a time, under a lock that guards the cache
-and the open files.
+`ReadCache.do` first runs a function on the calling thread, using only data in this cache or the kernel's page cache. If
+the function would have to wait for the disk, it is aborted and run again from the start on a background thread. So it
+must have no side effects before its last read. A lock lets only one such function run at a time.
 """
 
 import threading
@@ -18,7 +17,7 @@ from raftpay.ledger.slices import Answer, Slices, as_disk_job
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
 
 CACHE_BYTES: Final = 32 << 20
-# Pages get this share of the cache. The rest goes to the Bloom filters, which save more reads for their size.
+# The share of the cache for file pages. The rest is for Bloom filters, which save more disk reads per byte.
 _SHARE_OF_PAGES: Final = 1 / 8
 
 Place = TypeVar("Place")
@@ -38,7 +37,7 @@ class ReadCache:
         self._pages_max = max(1, int(cache_bytes * _SHARE_OF_PAGES) // PAGE_BYTES)
         self.filter_bytes_max = max(0, cache_bytes - self._pages_max * PAGE_BYTES)
         self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()
-        # Hold this lock, off the event loop, to close a file that a read may be using.
+        # Every read holds this lock. Take it before closing a file that reads use, but never on the event loop.
         self.lock = threading.Lock()
         # False while a read runs on the event loop, where it must not wait for the disk.
         self.may_wait = True
@@ -61,10 +60,10 @@ class ReadCache:
 
         return (yield from as_disk_job(in_turn))
 
-    # ---- Methods for the function that `do` runs
+    # ---- Methods that may be called only from the `work` passed to `do`
 
     def before_waiting(self) -> None:
-        """Abort the current read if it runs on the event loop. Call this before any other slow operation."""
+        """Call this before anything slow. On the event loop it aborts the read, which `do` repeats on a thread."""
         if not self.may_wait:
             raise _WouldWaitError
 
@@ -92,7 +91,7 @@ class ReadCache:
         return b"".join([file.pread(size, offset) for offset in offsets])
 
     def read_ahead(self, file: DiskFile, offsets: Iterable[int]) -> None:
-        """Ask the disk for these pages all at once, instead of one by one as they are needed."""
+        """Prefetch the pages at these offsets in one batch. This does nothing on the event loop."""
         if self.may_wait and native.IS_COMPILED and isinstance(file, RealFile):
             native.sealing.gather(file.fileno(), array("q", offsets), 1, self.may_wait)
 

@@ -1,7 +1,7 @@
-"""Manages the runs of a log-structured index: loads them, merges them incrementally, and rebuilds corrupt ones.
+"""Manages the sorted files (*runs*) of a log-structured index: loads them, merges them, and rebuilds corrupt ones.
 
-A run's *width* is the number of segments that it covers, and only runs of equal width are merged. A subclass defines
-what the entries mean. One thread merges and rebuilds; any other may read `runs` within `ReadCache.do`.
+Each run covers some consecutive segments, and only runs that cover equally many are merged. A subclass defines what the
+entries mean. One thread merges and rebuilds. Any other thread may read `runs` within `ReadCache.do`.
 """
 
 from abc import ABC, abstractmethod
@@ -33,24 +33,24 @@ from raftpay.storage.disk import Disk
 PIECE_STEPS: Final = 8
 _END: Final = object()
 
-# A generator that works in steps and finally returns the header and the entries of a run.
+# A generator that yields between pieces of work, and finally returns the header and the entries of an index file.
 Content = Generator[None, None, tuple[RunHeader, list[IndexEntries]]]
 
 
 class RunSet(ABC):
-    """The base class of both indexes, which keeps their sorted files (runs) loaded, merged and repaired."""
+    """The base class of the key index and the account index. It loads, merges and repairs their files (runs)."""
 
     # The names of this index's files begin with this prefix.
     prefix: str
-    # The smallest runs cover `width` segments. `fan_in` runs are merged into one, except for those of the newest
-    # `unmerged` segments.
+    # A new run covers `width` segments, and a merge combines `fan_in` runs into one. The runs of the newest `unmerged`
+    # segments are never merged.
     width = 1
     fan_in = 4
     unmerged = 0
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
         self._disk, self._read_cache = disk, read_cache
-        # The runs, oldest first. Together they cover the first segments without a gap.
+        # The index's files, oldest first. Together they cover the segments from number 0 on, without a gap.
         self.runs: tuple[IndexRun, ...] = ()
         # The names of the runs that must be rebuilt.
         self.damaged: set[str] = set()
@@ -60,11 +60,11 @@ class RunSet(ABC):
         self.on_repaired: list[Callable[[str], None]] = []
         # Runs that were loaded but follow a gap wait here, keyed by their first segment, until the gap is filled.
         self._waiting: dict[int, RunHeader] = {}
-        # `_tasks` has the unfinished merges and rebuilds with their segments, the most urgent last. `_deferred` has the
-        # segments of tasks that failed.
+        # `_tasks` has the unfinished merges and rebuilds as (segment range, generator), the most urgent last.
+        # `_deferred` has the segment ranges of the tasks that failed and wait for `retry_deferred`.
         self._tasks: list[tuple[range, Steps]] = []
         self._deferred: set[range] = set()
-        # The names of damaged runs that a read or merge found, as opposed to those that the scrubber has reported.
+        # The names of the damaged runs that a read or merge found. `on_repaired` is called only for these.
         self._found_in_use: set[str] = set()
 
     @property
@@ -90,7 +90,7 @@ class RunSet(ABC):
 
     @abstractmethod
     def _content(self, span: range) -> Content:
-        """Compute a smallest run's header and entries from the segments `span`. May raise CorruptionError."""
+        """Compute the header and entries of an unmerged run for the segments `span`. May raise CorruptionError."""
 
     def _name(self, span: range) -> str:
         return run_name(span, self.prefix)
@@ -98,7 +98,10 @@ class RunSet(ABC):
     # ---- Loading runs from disk
 
     def load(self, names: Iterable[str], segments: int, digest_of: Callable[[int], bytes]) -> None:
-        """Load the runs among `names` that are intact and match our segments, and delete this index's other runs."""
+        """Load this index's files among `names`, and delete those that are corrupt, redundant or from another history.
+
+        `segments` is the number of segments on disk, and `digest_of` returns the digest of one of them.
+        """
         assert not self.runs
         found = (segments_of(name, self.prefix) for name in names)
         spans = sorted(filter(None, found), key=lambda span: (span.start, -span.stop))
@@ -157,9 +160,9 @@ class RunSet(ABC):
         self._deferred.clear()
 
     def work(self, steps: int = PIECE_STEPS, *, fan_in: int = 0) -> Steps:
-        """Merge and rebuild runs for at most `steps` steps. Smaller runs go first, so that they do not pile up.
+        """Do up to `steps` short pieces of merging and rebuilding. Small merges go first, so files do not pile up.
 
-        Raises DiskFullError, and CorruptionError if a segment is corrupt. The failed task is then deferred until the
+        Raises DiskFullError, and CorruptionError if a segment is corrupt. The failed task is then not retried until the
         next segment is added.
         """
         for step in range(steps):
@@ -191,7 +194,7 @@ class RunSet(ABC):
     def _is_due(self, group: Sequence[IndexRun], fan_in: int) -> bool:
         """Return whether these runs should be merged now.
 
-        A run of w segments always starts at a multiple of w, so that all nodes end up with the same runs.
+        A merged run of n segments must start at a multiple of n, so that all nodes end up with the same runs.
         """
         width, span = len(group[0].segments), _span(group)
         return (
@@ -221,7 +224,7 @@ class RunSet(ABC):
         self._remove(heads)
 
     def _check_space(self, head: RunHeader) -> None:
-        """Raise DiskFullError unless twice the run's size is free, so that the journal gets the last space."""
+        """Raise DiskFullError unless twice the new file's size is free, so that the Raft log still has space."""
         size_bytes = RunLayout(head).pages * PAGE_BYTES
         if self._disk.free_bytes() < 2 * size_bytes:
             raise DiskFullError(f"no room to write {size_bytes} bytes of the index. Free some space")
@@ -246,7 +249,7 @@ class RunSet(ABC):
                 listener(run.name)
 
     def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
-        """Build the run for the segments `span` from the segments themselves, and add its header to `heads`."""
+        """Rebuild the index file `name` by reading the segments `span`, and store its header in `heads[name]`."""
         parts: dict[str, RunHeader] = {}
         try:
             if len(span) <= self.width:

@@ -1,7 +1,7 @@
 """Reads, writes and merges index runs. A run is an immutable, sorted file that indexes some consecutive segments.
 
-An entry is a key's fingerprint and an *ordinal*. Ordinals number the rows and then the failed ids of each segment,
-across the whole history. A run stores them as offsets from its base. The file consists of checksummed pages (pages.py):
+An entry is a key's hash (its *fingerprint*) and the position of a row (its *ordinal*). Ordinals count through the whole
+history: each segment's rows, then its refused ids. A run stores them as offsets from its first ordinal, the *base*.
 
 | part | content |
 | --- | --- |
@@ -10,8 +10,7 @@ across the whole history. A run stores them as offsets from its base. The file c
 | levels | a B-tree: all entries in order; then the first entry of each of those pages; and so on, up to one page |
 
 Runs are local to this node and not part of the replicated state: a missing or corrupt one is rebuilt from the segments.
-Writing and merging need the same memory whatever the size of a run. The same segments and seed give the same bytes,
-however they were merged.
+Writing and merging use a constant amount of memory. The same segments and hash seed always give the same bytes.
 """
 
 import re
@@ -51,17 +50,17 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
 
 FORMAT_VERSION: Final = 4
-# A page holds this many 8-byte fingerprints, followed by as many 4-byte offsets.
+# The number of entries in a page. It stores all their 8-byte hashes first, and then their 4-byte offsets.
 PAGE_ENTRIES: Final = CONTENT_BYTES // 12
 OFFSETS_START: Final = 8 * PAGE_ENTRIES
-# One run can span at most this many rows and failed ids, because its offsets have 32 bits.
+# One index file can span at most this many rows and refused ids, because it stores positions in 32 bits.
 ORDINALS_MAX: Final = 2**32 - 1
 IDS: Final = "ids"
 _NAME: Final = re.compile(rf"{DERIVED_FOLDER}/([a-z]+)-([0-9]{{8,}})-([0-9]{{8,}})\.run")
 _MAGIC: Final = b"raftpayI"
 _START: Final = struct.Struct("<8sII")
-# A caller that tests this many keys at once will soon need the whole Bloom filter. The filter is then loaded ahead,
-# `_LOADED_PAGES` pages at a time.
+# Testing at least this many keys at once suggests that the whole Bloom filter will be needed. Each such test therefore
+# loads the next `_LOADED_PAGES` pages of the filter into memory.
 _MANY_KEYS: Final = 128
 _LOADED_PAGES: Final = 128
 
@@ -71,7 +70,7 @@ def run_name(segments: range, prefix: str = IDS) -> str:
 
 
 def segments_of(name: str, prefix: str = IDS) -> range | None:
-    """Return the range of segments that the run file `name` covers, or None if the name is not that of such a run."""
+    """Return the range of segments that the index file `name` covers, or None if it is no index file with `prefix`."""
     match = _NAME.fullmatch(name)
     return None if match is None or match[1] != prefix else range(int(match[2]), int(match[3]) + 1)
 
@@ -84,17 +83,17 @@ class RunHeader(msgspec.Struct, frozen=True, array_like=True):
     # The numbers of the first and the last segment that the run covers.
     first: int
     last: int
-    # The digest of the last segment, which exposes a run that was built from another history.
+    # The digest of the last segment. If it differs from ours, the file was built from another history.
     digest: bytes
-    # The run's ordinals are in the range [base, end).
+    # The file indexes the positions [base, end) of the history. Positions count both rows and refused ids.
     base: int
     end: int
     # The number of entries in the run.
     count: int
-    # Upper limits on the number of distinct fingerprints, of ids and of other keys. They size the Bloom filter.
+    # Upper bounds for the numbers of distinct ids and of other distinct keys, which set the Bloom filter's size.
     id_keys: int
     other_keys: int
-    # The smallest and the largest id of each family of ids (keys.py).
+    # The smallest and the largest id in the file, separately for version 7 UUIDs and for each length of other ids.
     bounds: Bounds
 
     def encode(self) -> bytes:
@@ -103,7 +102,7 @@ class RunHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 def read_run_header(file: DiskFile) -> RunHeader:
-    """Read a run's header. Raises CorruptionError, also for another format version, so that the run is rebuilt."""
+    """Read an index file's header. Raises CorruptionError if it is damaged or has another format version."""
     pages = PagedFile(file)
     magic, version, length = _START.unpack(pages.read(_START.size, 0))
     if magic != _MAGIC or version != FORMAT_VERSION:
@@ -112,7 +111,7 @@ def read_run_header(file: DiskFile) -> RunHeader:
 
 
 class RunLayout:
-    """Computes from a run's header on which pages its Bloom filter and the levels of its B-tree lie."""
+    """The page numbers of an index file's Bloom filter and B-tree levels, computed from its header."""
 
     def __init__(self, head: RunHeader) -> None:
         encoded = head.encode()
@@ -131,7 +130,7 @@ class RunLayout:
 
 
 class IndexRun:
-    """Reads one run of an index, within `ReadCache.do`. Raises PageDamagedError if the file is missing or corrupt.
+    """Reads one index file. Use it only within `ReadCache.do`. Raises PageDamagedError if it is missing or corrupt.
 
     `open_file` opens a file by name, and returns None if it is missing.
     """
@@ -145,11 +144,11 @@ class IndexRun:
         # Caches the Bloom filter's blocks that have been read, or is None if the cache has no space for them.
         self.memory: mmap | None = None
         self._loaded_pages = 0
-        # Whether a filter block was found corrupt. Reads still work, because every key then passes the filter.
+        # Whether the Bloom filter was found corrupt. Searches stay correct, because they then let every key pass.
         self.has_bad_filter = False
         self._read_cache, self._open_file = read_cache, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
-        # This token is the run's key in the page cache. Using `self` would keep the run's Bloom filter in memory.
+        # Identifies this run in the page cache. With `self` as the key, the cache would keep a replaced run alive.
         self._owner = object()
         self._shape = (*self.layout.filter,)
 
@@ -211,10 +210,10 @@ class IndexRun:
             self._open()[1].read_ahead([leaf * CONTENT_BYTES for leaf in leaves])
 
     def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
-        """Return the ordinals stored under `hashes`, stopping after `count_max` + 1. With `is_sifted`, try the filter
-        first.
+        """Return the row positions (ordinals) stored under `hashes`, at most `count_max` + 1 of them.
 
-        Return None if this runs on the event loop, and a page is corrupt or has not arrived from the disk yet.
+        With `is_sifted`, the Bloom filter is tested first. On the event loop, the result is None if a page is corrupt
+        or not cached. The caller must then repeat the call in the background.
         """
         pages, base = self._open()[1], self.head.base
         if pages.descriptor is not None:
@@ -231,7 +230,7 @@ class IndexRun:
         return [*islice(chain.from_iterable(self.ordinals(hashes[at], among) for at in passed), count_max + 1)]
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
-        """Yield the ordinals in the range `among` that are stored under a fingerprint, in the range's order."""
+        """Yield the row positions in the range `among` that are stored under a key's hash, in that range's order."""
         head = self.head
         if not head.count:
             return
@@ -247,7 +246,7 @@ class IndexRun:
             place = number * PAGE_ENTRIES + at
 
     def entries(self, keys: range) -> Iterator[tuple[int, int]]:
-        """Yield the (fingerprint, offset) entries whose fingerprints are in the range `keys`, in its order."""
+        """Yield the (fingerprint, offset) entries whose fingerprints lie in the range `keys`, in its direction."""
         place = self._place_of(keys.start + (keys.step < 0), 0) - (keys.step < 0)
         while 0 <= place < self.head.count:
             number, at = divmod(place, PAGE_ENTRIES)
@@ -258,7 +257,10 @@ class IndexRun:
             place += keys.step
 
     def _place_of(self, fingerprint: int, offset: int, *, lowest: int = 0) -> int:
-        """Return how many entries sort before (fingerprint, offset), or with `lowest=1` the leaf page for it."""
+        """Return the number of entries that sort before (fingerprint, offset).
+
+        With `lowest=1`, the search stops one level higher and returns the number of the leaf page to read.
+        """
         place = 0
         for level in range(len(self.layout.levels) - 1, lowest - 1, -1):
             hashes, offsets = self._page(level, place)
@@ -279,7 +281,7 @@ class IndexRun:
         return view[: 8 * count].cast("Q"), view[OFFSETS_START : OFFSETS_START + 4 * count].cast("I")
 
 
-# One step of background work reads, merges or verifies about this many pages.
+# Background work yields after it has read, merged or verified about this many pages.
 STEP_PAGES: Final = 512
 _FLUSHED_PAGES_MIN: Final = 32
 _NO_ENTRIES: Final = IndexEntries(np.empty(0, np.uint64), np.empty(0, np.uint32))
@@ -321,8 +323,8 @@ def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntr
                 raise PageDamagedError(name, 0)
             sources.append(_MergeInput(opened.enter_context(closing(disk.open(name))), head, base))
         while sources := [source for source in sources if source.refill(STEP_PAGES // len(runs))]:
-            # Every entry up to the smallest of the inputs' last buffered fingerprints has been read, and can be
-            # emitted. Among equal fingerprints, older runs go first.
+            # Find the input whose buffer ends with the smallest fingerprint. No unread entry sorts before that one, so
+            # everything up to it can be emitted. Among equal fingerprints, older runs go first.
             limit, owner = min((source.held.hashes[-1], place) for place, source in enumerate(sources))
             entries = _joined([source.take(limit, is_included=at <= owner) for at, source in enumerate(sources)])
             order = np.argsort(entries.hashes, kind="stable")
@@ -341,7 +343,7 @@ class _MergeInput:
     def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
         self._pages, self._shift = PagedFile(file, start=head.encode()), np.uint32(head.base - base)
         self._page, self._left = (RunLayout(head).levels or [(0, 0)])[0]
-        # The entries that were read but not yet taken. Their offsets are relative to the merged run's base.
+        # The entries that were read but not yet merged. Their offsets are already adjusted for the merged file.
         self.held = _NO_ENTRIES
 
     def refill(self, pages: int) -> bool:
@@ -413,12 +415,12 @@ class _LevelWriter:
     """Writes one level of a run's B-tree, which has `count` entries and starts at `page`."""
 
     def __init__(self, page: int, count: int, write: _Write) -> None:
-        # The number of entries that are not written yet.
+        # `left` is the number of entries that are not written yet.
         self._page, self.left, self._write = page, count, write
         self._held = _NO_ENTRIES
 
     def add(self, entries: IndexEntries) -> IndexEntries:
-        """Add entries, write the pages that are now full, and return their first entries for the next level up."""
+        """Add entries and write the pages that are now full. Return their first entries, for the level above."""
         held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
@@ -433,7 +435,7 @@ class _LevelWriter:
 
 
 class _FilterWriter:
-    """Writes a run's Bloom filter from sorted fingerprints, holding only a window of its pages in memory."""
+    """Writes an index file's Bloom filter from sorted hashes, keeping only a sliding window of it in memory."""
 
     def __init__(self, shape: FilterShape, write: _Write) -> None:
         self._shape, self._write = shape, write

@@ -4,9 +4,8 @@ Numbers are stored as deltas, bit-packed in groups of 32. Strings are stored as 
 compressed. Each row group has the minimum and maximum of every column, so queries need not read all groups. DuckDB and
 any other Parquet reader can read the files.
 
-The decoder here is several times as fast as DuckDB, which makes a Python object of each string. Its speed decides how
-fast a node catches up with its peers and rebuilds its index. It needs the compiled module, and reads only files from
-this encoder. The caller compares the rows with their digest.
+The decoder exists because it is several times as fast as DuckDB, and decoding limits how fast a node catches up. It
+needs the compiled module and reads only this encoder's files. It verifies no checksum: the caller checks the digest.
 
 The format is at https://parquet.apache.org/docs/file-format/. Field numbers are those of parquet.thrift.
 """
@@ -41,7 +40,7 @@ from raftpay.ledger.row import new_texts
 # This size gives a segment about four row groups, which a query can read separately.
 ROW_GROUP_ROWS: Final = 32_768
 MAGIC: Final = b"PAR1"
-# This is the encoder's version and not the release's, so the same rows give the same bytes until the encoder changes.
+# The footer's `created_by`. It changes only with the encoder, so that a new release writes the same bytes.
 AUTHOR: Final = b"raftpay version 0.2.0"
 # Higher compression levels take several times as long and save no space on this data.
 _ZSTD_LEVEL: Final = 1
@@ -54,8 +53,8 @@ _INT32, _INT64, _BYTE_ARRAY = map(int32, (1, 2, 6))
 _DELTA_BINARY_PACKED, _DELTA_LENGTH_BYTE_ARRAY = map(int32, (5, 6))
 _UNCOMPRESSED, _ZSTD = map(int32, (0, 6))
 _REQUIRED, _DATA_PAGE, _RLE = map(int32, (0, 0, 3))
-# For each kind of column, these give the Parquet schema fields for its physical type and for its logical type. The
-# format requires the logical type twice: as ConvertedType (field 6) and as LogicalType (field 10).
+# For each column type, a pair of dicts of Parquet schema fields: the physical type and the logical type. Parquet
+# requires the logical type in two forms: ConvertedType (field 6) and LogicalType (field 10).
 _TEXT: Final = {1: _BYTE_ARRAY}, {6: int32(0), 10: struct({1: struct({})})}
 _TYPES: Final = {
     "<i8": ({1: _INT64}, {}),
@@ -67,7 +66,7 @@ _TYPES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class _Page:
-    """One encoded Parquet data page, with its header. It holds the values of one column in one row group."""
+    """One encoded Parquet data page, including its header. It contains the values of one column in one row group."""
 
     data: bytes
     count: int
@@ -102,7 +101,7 @@ def _page_of_numbers(cells: Numbers, least: bytes, greatest: bytes) -> _Page:
 
 @lru_cache(maxsize=16)
 def _page_of_one_number(cell: bytes, count: int) -> _Page:
-    """Return the page for a column that repeats one number. It is cached, because most ledgers leave some columns 0."""
+    """Return the page for a column with a constant value. It is cached, because unused columns are all 0."""
     return _page_of_numbers(np.frombuffer(cell * count, f"<i{len(cell)}"), cell, cell)
 
 
@@ -222,14 +221,14 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: i
 
 
 def _packed(cells: Numbers) -> bytes:
-    """Encode numbers of 32 or 64 bits as DELTA_BINARY_PACKED."""
+    """Encode numbers of 32 or 64 bits in Parquet's encoding DELTA_BINARY_PACKED."""
     signed = np.ascontiguousarray(cells).view(f"<i{cells.itemsize}")
     head = varint(_BLOCK) + varint(_BLOCK // _MINIBLOCK) + varint(len(cells)) + zigzag(int(signed[0]))
     return head + (native.sealing.packed_deltas if native.IS_COMPILED else packed_deltas)(signed)
 
 
 def packed_deltas(signed: Numbers) -> bytes:
-    """Encode the blocks of DELTA_BINARY_PACKED. Each has its minimum delta, its bit widths, and its deltas."""
+    """Encode the body of DELTA_BINARY_PACKED: blocks that each have a minimum delta, bit widths and packed deltas."""
     # A difference may overflow. That is harmless, because the reader's sums wrap around in the same way.
     deltas = np.diff(signed).astype(np.int64, copy=False)
     if not len(deltas):
@@ -270,7 +269,7 @@ _LENGTH_BYTES: Final = 4
 
 
 def own_footer(data: bytes) -> Fields | None:
-    """Return the file's footer if it is intact and this module wrote and can decode the file, or else None."""
+    """Return the file's parsed footer, or None if this module cannot decode the file and DuckDB has to."""
     end = len(data) - len(MAGIC) - _LENGTH_BYTES
     if not (native.IS_COMPILED and data.startswith(MAGIC) and data.endswith(MAGIC)):
         return None
@@ -306,7 +305,7 @@ def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> 
                 _unpack(page, numbers[name][done : done + count])
             else:
                 _unpack(page, cells := np.empty(count, np.int64))
-                # The cast wraps around at 32 bits, as the encoder's deltas did.
+                # Narrowing to the column's type undoes any overflow in the encoder's 32-bit deltas.
                 numbers[name][done : done + count] = cells
         done += count
     if done != len(rows) or not np.array_equal(numbers.pop("row"), np.arange(rows.start, rows.stop)):

@@ -1,9 +1,10 @@
 """Converts between a segment's columns and its Parquet files, behind the `TableStore` interface.
 
-codec.py writes the files and usually reads them. DuckDB reads the others: those that the first releases wrote with it,
-and all files if the compiled module is missing. DuckDB needs a path while `Disk` gives bytes, so the bytes go into an
-in-memory file (memfd), or on macOS a temporary file. DuckDB is loaded on first use, because that takes some 50 MB and a
-third of a second. It runs on one thread off the event loop, mostly without holding the GIL.
+codec.py writes the files and normally reads them. DuckDB is the fallback reader, for files that early releases wrote
+with DuckDB and for installations without the compiled module.
+
+DuckDB is imported on first use, because that costs about 50 MB and a third of a second. It needs a path, so it gets the
+bytes as an in-memory file (memfd), or on macOS as a temporary file. It is never called on the event loop.
 """
 
 # ruff: noqa: S608  (only column names, numbers and quoted texts of our own are put into SQL here)
@@ -47,12 +48,11 @@ class ExpectedRows:
 class TableStore(Protocol):
     """Encodes and decodes the files of segments. Nodes use ParquetStore, and the simulator uses a faster stand-in.
 
-    `data` is the content of a file, and `name` is used in error messages. Reading any other kind of file raises
-    CorruptionError.
+    `data` is the content of a file, and `name` is used in error messages. Invalid data raises CorruptionError.
     """
 
     def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
-        """Return the bytes of a file that holds `columns` (at least one row) and the metadata `about`."""
+        """Return the bytes of a file with `columns`, which must have a row, and with the key-value metadata `about`."""
 
     def about(self, name: str, data: bytes) -> dict[str, str]:
         """Return the key-value metadata that is stored in a file."""
@@ -65,7 +65,7 @@ class TableStore(Protocol):
 
 
 class ParquetStore:
-    """The TableStore for Parquet files. Its fallback reader, DuckDB, serves one calling thread at a time."""
+    """The TableStore for Parquet files. It is thread-safe, but reads that need DuckDB run one at a time."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -73,7 +73,7 @@ class ParquetStore:
 
     def _connection(self) -> "DuckDBPyConnection":
         if self._opened is None:
-            # DuckDB gets no folder to spill to, because nothing here is larger than one segment.
+            # An empty temp_directory disables spilling to disk, which a single segment never needs.
             self._opened = import_module("duckdb").connect(
                 ":memory:",
                 config={
@@ -114,7 +114,7 @@ class ParquetStore:
                 return _checked(name, connection.execute(query).fetchnumpy(), span)
 
             found = fetched(table.numbers, range(rows.first, end))
-            # Strings are fetched one row group at a time, because creating them holds the GIL.
+            # Fetch the strings one row group at a time, because DuckDB holds the GIL while it creates them.
             for start in range(rows.first, end, ROW_GROUP_ROWS):
                 some = fetched(table.texts, range(start, min(start + ROW_GROUP_ROWS, end)))
                 for text in table.texts:
@@ -123,7 +123,7 @@ class ParquetStore:
         return TableColumns(table, rows.first, texts, numbers)
 
     def rest(self) -> None:
-        """Close the DuckDB connection, which holds 50 MB after reading a segment. Reopening takes only 12 ms."""
+        """Close the DuckDB connection, which keeps 50 MB after reading a segment. Reopening takes only 12 ms."""
         with self._lock:
             if self._opened is None:
                 return
@@ -143,7 +143,7 @@ class ParquetStore:
 
 
 def _give_back_memory() -> None:
-    """Return freed memory to the system. glibc would keep most of it, a quarter of what a node uses."""
+    """Return freed memory to the operating system. Otherwise glibc keeps it, and it is a quarter of a node's memory."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)

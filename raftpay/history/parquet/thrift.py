@@ -1,4 +1,4 @@
-"""Encodes and decodes Thrift's compact protocol, as far as the metadata of a Parquet file needs it."""
+"""Encodes and decodes the subset of Thrift's compact protocol that the metadata of a Parquet file uses."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -22,7 +22,7 @@ def varint(number: int) -> bytes:
 
 
 def zigzag(number: int) -> bytes:
-    """Encode a signed number so that values near zero are short."""
+    """Encode a signed number as a zigzag varint, in which values near zero are short."""
     return varint(number << 1 if number >= 0 else (-number << 1) - 1)
 
 
