@@ -1,16 +1,17 @@
 """Implements `raftpay export`, which writes the committed history to a folder or a bucket as Parquet tables.
 
-The source is a node's data directory or a backup (`ExportSource`). An export needs no lock and replaces no file:
+The source is a node's data directory or a backup. The command may be repeated, killed or run twice at once. It needs no
+lock and replaces no file, because of these rules:
 
-1. An export is a sequence of steps. Each step covers the next rows and accounts of one segment.
-2. A step is recorded in `_steps/` before its first file is written. An object can be created only once, so one of two
-   concurrent runs decides what the step contains, and the other run follows that record.
-3. The names and rows of a step's files follow from its record, and a file appears whole or not at all. So any run can
-   finish any step, and no row is ever in two files.
+1. An export is a sequence of *steps*. Each step covers the next rows and accounts of one segment.
+2. A step is recorded in `_steps/` before its first file is written. The record can be created only once, so if two
+   commands race, one decides what the step contains and the other follows that record.
+3. The record determines the names and rows of the step's files, and a file appears whole or not at all. So any command
+   can finish any step, and no row is ever in two files.
 4. A finished step is recorded in `_done/`. Only then may the next step begin.
-5. A run continues from a step only if its source has the same rows as the source of that step. So an export continues
-   after a restore, unless it contains rows that the restore lost.
-6. An export keeps the layout of its first step, so that each table has one schema.
+5. A command continues an export only if its source has the same rows as the last step. So an export can continue after
+   a restore, unless it contains rows that the restore lost.
+6. An export keeps the format options of its first step, so that each table has one schema.
 """
 
 import re
@@ -55,7 +56,7 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay.times import utc_text
 
 _SIZES: Final = WindowSizes()
-# A read may be inconsistent while a node is writing to the directory, so it is tried up to this many times.
+# Opening a data directory can fail if its node writes to it at that moment, so it is tried up to this many times.
 _TRIES_MAX: Final = 5
 
 
@@ -63,24 +64,24 @@ class ExportSource:
     """Gives an export the committed history of a ledger, one segment at a time."""
 
     def __init__(self, replica: Replica, cluster_id: str, own_id: int, doubt: str) -> None:
-        # `doubt` explains why acknowledged transfers may be missing from this source. It is "" if there is no such
-        # sign.
+        # `doubt` is a warning for the user if recent transfers may be missing from this source, and otherwise "".
         self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
         ledger, epoch = replica.ledger, replica.machine.epoch
-        # `first_bootstrap_id` identifies the cluster on which the ledger began, and survives recoveries; 0 means
-        # unknown. `Epoch` explains lineages.
+        # `lineage` identifies this ledger's branch of the history, and changes with a restore. `first_bootstrap_id`
+        # identifies the cluster on which the ledger originally began, or is 0 if that is unknown.
         self.lineage, self.first_bootstrap_id = epoch.lineage, own_id
         self.is_copy = epoch.is_copy
-        # A restored ledger may continue an older export only once it is open, because until then it may be abandoned.
+        # Whether this ledger has really taken over from the one it was restored from. A copy has not, and neither has a
+        # restored ledger that was never opened for payments, since it may still be abandoned.
         is_successor = not epoch.is_copy and (epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id)
-        # This source may continue an export that was written from any of these lineages.
+        # The branches of the history whose exports this source may continue: its own, and any it took over from.
         self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
         while epoch.origin is not None:
             self.first_bootstrap_id, epoch = epoch.origin_id, epoch.origin
-        # The source has every row that was entered before this time. It is 0 for an empty ledger.
+        # Every row with a timestamp below this is in the source. It is 0 for an empty ledger.
         self.until = ledger.time + 1 if ledger.time else 0
         self._recent = {segment.number: segment for segment in (*ledger.segments(), ledger.open_segment())}
-        # The number of the segment that is still open.
+        # The number of the newest segment, which is still being filled.
         self.last_segment = max(self._recent)
         rows = self._recent[self.last_segment].rows()
         # The id and the currency of every account, indexed by account number.
@@ -99,10 +100,10 @@ class ExportSource:
 
 @contextmanager
 def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZES) -> Iterator[ExportSource]:
-    """Open a data directory as an export source, without changing it. The node may be running. Raises StorageError.
+    """Open a node's data directory as an export source, read-only, even while the node runs. Raises StorageError.
 
-    The status of the `leader` tells which entries are committed. Without a leader, only the commit index recorded in
-    the directory is trusted.
+    `leader` is the leader's status, which tells how much of the log is committed. If it is None, only the commit index
+    stored in the directory is used.
     """
     cluster_id, _ = read_identity(path)
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
@@ -120,7 +121,7 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
 
 
 def _bootstrap_id_of(replica: Replica) -> int:
-    """Return the replica's bootstrap id. Earlier releases stored at most the initial members, from which it follows."""
+    """Return the id of the replica's cluster. For older releases it is derived from the initial members, or is 0."""
     stored = replica.hard_state
     return stored.bootstrap_id or (bootstrap_id(stored.bootstrap_config) if stored.bootstrap_config else 0)
 
@@ -132,7 +133,7 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
     index = max(start, journal.committed_index)
     if leader is not None and leader.founding_id == _bootstrap_id_of(replica):
         shared = min(leader.commit_index, journal.last_index)
-        # If two logs have the same term at an index, they are equal up to that index (Raft paper 5.3).
+        # An entry of the leader's term proves that our log equals the leader's up to there (Raft paper 5.3).
         if shared > index and journal.term_at(shared) == leader.term:
             index = shared
     for entry in entries_between(journal, start + 1, index):
@@ -145,7 +146,7 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
 
 def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
     epoch = replica.machine.epoch
-    # A closed ledger is stale if it has a successor, or if it has no lineage of its own, which makes it a standby.
+    # Warn if this ledger gets no new payments: another cluster has taken over from it, or it is a standby.
     if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):
         return not_live_warning(LedgerState.CLOSED if epoch.successor else LedgerState.STANDBY)
     if leader is not None and (why := staleness_warning(leader)):
@@ -165,7 +166,7 @@ def backup_source(
 ) -> Iterator[ExportSource]:
     """Rebuild the newest ledger of a backup in a temporary folder, and yield it as an export source.
 
-    See `rebuild_ledger` for `on_damage` and for the errors raised.
+    `on_damage` is passed to `rebuild_ledger`, whose errors are raised.
     """
     with rebuild_ledger(backups, history.recipe(history.end), None, sizes, on_damage=on_damage) as state:
         doubt = ""
@@ -180,21 +181,24 @@ FORMAT_VERSION: Final = 2
 # These folder names begin with an underscore, because query engines skip such folders.
 _STEPS: Final = "_steps"
 _DONE: Final = "_done"
-# Record names count down from this number, so that a sorted listing begins with the newest record.
+# The progress files are named by this number minus their sequence number, so a sorted listing starts with the newest.
 _NUMBER_MAX: Final = 10**12 - 1
 _RECORD: Final = re.compile(r"[0-9]{12}\.json")
-# A file with this name and no rows defines a table's columns until the table has rows.
+# The name of a file without rows, which tells query engines the columns of a table that is still empty.
 _EMPTY: Final = "000000000000-empty.parquet"
 _ELSEWHERE: Final = "Export to a new folder or prefix"
 
 
 class ExportStep(Struct, frozen=True, kw_only=True):
-    """Records what one step of an export covers. It is stored as JSON in `_steps/` and `_done/`."""
+    """Describes one step of an export: a range of rows and accounts from one segment, whose files are written together.
 
-    # `version` and `internal` fix the layout of the tables (see `ExportLayout`).
+    It is stored as JSON in `_steps/` before those files are written, and in `_done/` afterwards.
+    """
+
+    # The format version of the exported tables. All steps of an export have the same.
     version: int = FORMAT_VERSION
     number: int
-    # These three fields identify the source ledger. `first_founding` is its first bootstrap id.
+    # These three fields identify the source ledger. `first_founding` is the id of the cluster on which it began.
     cluster_id: str
     first_founding: int
     lineage: int
@@ -202,22 +206,23 @@ class ExportStep(Struct, frozen=True, kw_only=True):
     # `rows` and `accounts` are half-open ranges of row numbers and account numbers.
     rows: tuple[int, int]
     accounts: tuple[int, int]
-    # A hash of the segment up to the end of this step.
+    # A hash of the segment's rows and accounts up to the ends of these ranges, to detect a diverged source.
     fingerprint: str
-    # Once the step is done, the export has everything that was entered before this time.
+    # Once these rows are written, the export has every row with a timestamp below this.
     until_ns: int
     # `until_ns` as readable text, rounded down to microseconds.
     until: str
-    # The ledger time up to which the step's source was complete.
+    # The ledger time that the source had reached when these rows were exported.
     source_ns: int
+    # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool = True
 
 
 @dataclass(slots=True)
 class ExportResult:
-    """Reports how far an export reaches, and what this run has added to it."""
+    """The outcome of one `export` call: the time up to which the export is complete, and what the call added."""
 
-    # The export has everything that was entered before this time. It is 0 if nothing is exported.
+    # The export has every row with a timestamp below this. It is 0 if nothing is exported.
     until_ns: int = 0
     files: int = 0
     # The number of rows that this run has added to each table.
@@ -251,11 +256,12 @@ def export(
     *,
     internal: bool = True,
 ) -> ExportResult:
-    """Write the history before `until_ns` that the store does not have yet.
+    """Export the rows with timestamps below `until_ns` that are not yet in `store`.
 
-    `on_step` is called with the result so far after each step. `internal=False` leaves out the rows that raftpay itself
-    writes; the first run fixes that choice for all later runs. Raises Rejected if the store contains anything other
-    than this ledger's export, and also ConfigError and StorageError.
+    `on_step` is called with the result so far, about once per segment. `internal=False` leaves out raftpay's own
+    bookkeeping rows. Later calls for the same store keep the first call's choice.
+
+    Raises Rejected if the store contains anything but this ledger's export. May also raise ConfigError or StorageError.
     """
     run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal))
     step = _newest_step(store)
@@ -275,7 +281,7 @@ def export(
 
 
 class _Run:
-    """Performs the steps of one export run, with only one segment in memory at a time."""
+    """Does the work of one `export` call, with only one segment in memory at a time."""
 
     def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout) -> None:
         self._layout = layout
@@ -289,9 +295,9 @@ class _Run:
         return self._held
 
     def has_rows_of(self, step: ExportStep) -> bool:
-        """Return whether the source has the step's rows, or False if the source is too old to have them.
+        """Return whether the source has the rows that were exported in `step`. False means that it lags behind.
 
-        Raises Rejected if the step was exported from a different history.
+        Raises Rejected if those rows came from another ledger, or from a history that has diverged from the source's.
         """
         source = self._source
         if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_bootstrap_id} - {0}) > 1:
@@ -318,7 +324,10 @@ class _Run:
         return False
 
     def try_begin(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
-        """Record the next step, or adopt the step that another run recorded first. Returns None if nothing is left."""
+        """Choose the rows to export after `last`, and record that choice in the store. Return None if none are left.
+
+        If a concurrent export has recorded its choice first, that one is returned instead.
+        """
         step = self._next(last, until_ns)
         if step is None or self._store.put_new(_name(_STEPS, step.number), msgspec.json.encode(step)):
             return step
@@ -329,7 +338,7 @@ class _Run:
         source, reached_ns = self._source, 0 if last is None else last.until_ns
         segment = self._segment(0 if last is None else last.segment)
         row, account = _firsts(segment) if last is None else (last.rows[1], last.accounts[1])
-        # Skip segments without new rows or accounts. A segment may contain only refused requests.
+        # Skip the segments that have no rows or accounts left to export, such as one with only refused transfers.
         while (row, account) == _ends(segment) and segment.number < source.last_segment:
             segment = self._segment(segment.number + 1)
         rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
@@ -353,7 +362,7 @@ class _Run:
         )
 
     def finish(self, step: ExportStep) -> None:
-        """Write the step's missing files, and record the step as done."""
+        """Write those Parquet files for the rows in `step` that do not exist yet, and then record it in `_done/`."""
         source, store, exported = self._source, self._store, self.exported
         if not store.has(_name(_DONE, step.number)):
             segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
@@ -404,8 +413,8 @@ def _name(folder: str, number: int) -> str:
 
 
 def _newest_step(store: ObjectStore) -> ExportStep | None:
-    """Return the newest step record, or None. Raises Rejected if the store has table files but no step records."""
-    # List the tables before the records. Otherwise a run that is just starting could seem to have files but no record.
+    """Return the newest record in `_steps/`, or None. Raises Rejected if the store has tables but no such record."""
+    # List the tables first. A concurrent export writes its record before its files, so each file seen has a record.
     found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
     found = [name for name in found if not name.endswith(_EMPTY)]
     step = _newest(store, _STEPS)

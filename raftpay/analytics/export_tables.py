@@ -1,8 +1,8 @@
 """Converts the rows of one segment into the Parquet files of `raftpay export`, one file for each table and day.
 
-The tables are the views of `raftpay sql`, in types that every engine reads: no unsigned integers, times in microseconds
-with a zone (Spark refuses nanoseconds), and metadata as a map. They have no column that a later row could change. New
-columns go at the end. export.py decides which rows are written, and where.
+The tables are the views of `raftpay sql`, converted to types that every query engine reads: signed integers, times in
+microseconds with a zone (Spark refuses nanoseconds), and metadata as a map. Exported files never change, so columns
+that a later row could change are left out. New columns must go at the end.
 """
 
 # ruff: noqa: S608  (only names of columns, numbers and paths of our own are put into SQL here)
@@ -40,7 +40,7 @@ _HELD: Final = (
     "CASE WHEN kind = 'pending' THEN amount WHEN kind IN ('post', 'void', 'expiry') THEN -target_amount ELSE 0 END"
 )
 _ROWS: Final = "row >= {rows.start} AND row < {rows.stop}"
-# Tables are written in this order, so that readers always find a transfer's accounts and a transaction's legs.
+# The SQL for each exported table, in writing order. A row is thus written after the accounts or legs that it refers to.
 _QUERIES: Final = {
     "accounts": (
         "SELECT row AS number, id, currency, code::INTEGER AS code, reference, flags::INTEGER AS flags, "
@@ -64,8 +64,8 @@ _QUERIES: Final = {
     ),
 }
 EXPORTED_TABLES: Final = tuple(_QUERIES)
-# The ledger stamps an audit event with the time of the previous row (or 1970), and keeps the real time in the event's
-# id. These statements restore the real times. The audit accounts are dated by the first audit event, which opened them.
+# SQL that corrects the timestamps of audit events, whose ids begin with "act ". The ledger gives them the previous
+# row's time, and keeps the real time in the id. The audit accounts get the time of the first event, which opened them.
 _REAL_TIMES: Final = (
     "UPDATE recent_transfers SET timestamp = split_part(id, ' ', 2)::BIGINT WHERE starts_with(id, 'act ')",
     "UPDATE recent_accounts SET created_at = (SELECT min(timestamp) FROM recent_transfers "
@@ -77,7 +77,7 @@ _REAL_TIMES: Final = (
 class ExportLayout:
     """The format options that all files of one export share."""
 
-    # Version 1 lacks the columns from `is_internal` on, and does not give audit events their real times.
+    # The format version. Version 1 lacks `is_internal` and all later columns, and has wrong times for audit events.
     version: int
     # Whether the export includes raftpay's own bookkeeping rows.
     internal: bool
@@ -85,7 +85,7 @@ class ExportLayout:
 
 @dataclass(frozen=True, slots=True)
 class DayFile:
-    """One exported Parquet file, which holds the rows of one table for one UTC day."""
+    """One exported Parquet file, with rows of one table for one UTC day."""
 
     table: str
     day: date
@@ -102,7 +102,7 @@ def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
     transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
     times = transfers.numbers["timestamp"].copy()
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
-        # A row that records a change to an account keeps its real time in the JSON in its reference column.
+        # For a change to an account, the real time is not the row's timestamp but is in the JSON in its reference.
         details = msgspec.json.decode(transfers.texts["reference"][place] or "{}", type=NoteDetails)
         times[place] = max(times[place], details.time)
     return _end(transfers, times, time), _end(accounts, accounts.numbers["created_at"], time)
@@ -116,8 +116,8 @@ def _end(columns: TableColumns, times: Numbers, time: int) -> int:
 def fingerprint(segment: SegmentColumns, *, rows_end: int, accounts_end: int) -> str:
     """Hash the segment's rows before `rows_end` and its accounts before `accounts_end`.
 
-    The hash stays the same while the segment grows. It covers timestamps and running balances, so it identifies the
-    earlier segments too. Exports store the hash, so this function must never change.
+    Rows that are added later do not change the hash. It includes the running balances, so it also reveals a difference
+    in earlier segments. Exports store the hash, so this function must never change.
     """
     found = hashlib.sha256()
     for columns, end, names in (
@@ -179,8 +179,8 @@ def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"
     config = {"threads": 1, "memory_limit": _MEMORY_MAX, "temp_directory": "", **offline}
     try:
         with closing(duckdb.connect(":memory:", config=config)) as connection:
-            # With this optimizer, DuckDB 2 marks a column as REQUIRED in files where it has no NULL, so the schemas of
-            # the files would differ.
+            # Turn off the optimizer statistics_propagation. With it, DuckDB 2 marks a column as REQUIRED in the files
+            # where it happens to have no NULL, so the files of one table would get different schemas.
             configure_connection(connection, "statistics_propagation")
             load_recent(connection, segments)
             for view in views(Path(), ()):
@@ -194,7 +194,7 @@ def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"
 def _load_older_accounts(
     connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
 ) -> None:
-    """Load the accounts that earlier segments opened and this segment uses, without reading those segments."""
+    """Insert into DuckDB the id and currency of each account that this segment uses but an earlier one opened."""
     named = segment.moves.accounts
     older = named[named < segment.tables[ACCOUNTS.name].first].tolist()
     if older:

@@ -1,9 +1,10 @@
-"""Runs read-only SQL queries over the ledger's history, both sealed segments and recent rows, for `raftpay sql`.
+"""Runs read-only SQL queries over the ledger's whole history, on disk and in memory, for `raftpay sql`.
 
-DuckDB reads the Parquet files in place. The node may be running, because these files never change. DuckDB may open no
-other file and has no network access. Every query is also inspected first: a COPY inside a WITH, or a function that runs
-a string as SQL, could otherwise overwrite the very files that DuckDB may open. So only the node types and table
-functions listed here are allowed.
+DuckDB reads the segments' Parquet files in place. That is safe beside a running node, because these files never change.
+DuckDB is denied all other files and the network.
+
+It could still overwrite the Parquet files, for instance by a COPY inside a WITH. So each query's syntax tree is checked
+first, and may contain only the kinds of node and the table functions listed here.
 """
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here, and all of it only reads)
@@ -40,7 +41,7 @@ _INTERRUPTED_EVERY_S: Final = 0.05
 _NODES: Final = ("SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE")
 _TABLE_FUNCTIONS: Final = ("range", "generate_series", "unnest", "repeat")
 
-Value = Any  # A value is whatever an SQL column can hold.
+Value = Any
 Result = TypeVar("Result")
 
 
@@ -65,15 +66,15 @@ def run_sql(root: Path, manifests: Sequence[Manifest], query: str, recent: Seque
     files = [str(root / name) for manifest in manifests for name in manifest.file_names]
     try:
         configure_connection(connection)
-        # From here on DuckDB can open no other file, and these settings cannot be changed. This must happen before the
-        # query is parsed, because DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
+        # Restrict DuckDB to these files, and lock that setting. This must happen before the query is parsed, because
+        # DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
         connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
         connection.execute("SET enable_external_access = false")
         connection.execute("SET lock_configuration = true")
         tree = _parsed(connection, query)
         load_recent(connection, recent)
-        # The views are first created without the Parquet files, because DuckDB 2.0 cannot serialize a query plan that
-        # scans them. The column types are the same either way.
+        # `in_utc` needs the query's plan as JSON, which DuckDB 2.0 cannot give for Parquet scans. So the views are
+        # first created without the files, and are replaced afterwards. The column types are the same either way.
         for view in (*views(root, ()), segments_view(manifests)):
             connection.execute(view)
         exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
@@ -102,7 +103,7 @@ def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) 
     if not any(zoned):
         cursor = connection.execute(query)
         return SqlResult(_distinct([column[0] for column in cursor.description]), _rows(cursor, error, files))
-    # DuckDB 1.4 needs the package pytz to return a time with a zone, so the zone is added here.
+    # DuckDB 1.4 needs the package pytz to return times with a zone. So fetch them without one, and add UTC in Python.
     columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
     cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
     rows = (
@@ -119,8 +120,8 @@ def _as_utc(cell: Value) -> Value:
 def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> None:
     """Make DuckDB's results independent of this machine's time zone, and turn off an optimizer that has a bug.
 
-    With `common_subplan`, DuckDB 2.0.1 sums the postings of all accounts under one of them. `also_off` names more
-    optimizers to turn off.
+    In DuckDB 2.0.1, the optimizer `common_subplan` can add up the postings of all accounts under a single account.
+    `also_off` names further optimizers to turn off.
     """
     connection.execute("SET TimeZone = 'UTC'")
     connection.execute("SET Calendar = 'gregorian'")
@@ -130,7 +131,7 @@ def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> No
 
 
 def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) -> None:
-    """Create the DuckDB tables `recent_…` and fill them with the rows that are not sealed yet."""
+    """Create the DuckDB tables `recent_…`, and fill them with the segments `recent`, which exist only in memory."""
     for table in TABLES:
         columns = ", ".join(("row BIGINT", *(f"{name} {kind}" for name, kind in column_types(table).items())))
         connection.execute(f"CREATE TABLE recent_{table.name} ({columns})")
@@ -147,7 +148,7 @@ def _interruptible(connection: "DuckDBPyConnection", work: Callable[[], Result])
         try:
             return done.result()
         except BaseException:
-            # An interrupt before the work has started has no effect, so repeat it.
+            # Interrupt repeatedly, because DuckDB ignores an interrupt that arrives before the query has started.
             while not done.done():
                 connection.interrupt()
                 wait([done], timeout=_INTERRUPTED_EVERY_S)

@@ -1,13 +1,13 @@
 """Rewrites an SQL query so that its times and time zones mean what the user typed. sql.py calls this module.
 
-The ledger's times are TIMESTAMP_NS in UTC, because DuckDB 1.4 has no type with both a zone and nanoseconds, and the
-transfers of one batch are a nanosecond apart. DuckDB treats that type in three surprising ways:
+The ledger's times need nanoseconds, and DuckDB 1.4 has no type with both nanoseconds and a zone. So they have the type
+TIMESTAMP_NS and are in UTC. That causes three problems:
 
-1. It refuses to compare it with `now()` or another TIMESTAMPTZ. We cast these to TIMESTAMP, which is exact in UTC.
-2. It drops the zone of a string that it converts to this type. We rewrite the string in UTC.
-3. In `time AT TIME ZONE 'Asia/Tokyo'` it takes the time for local time in Tokyo. We refuse the query.
+1. DuckDB refuses to compare TIMESTAMP_NS with a TIMESTAMPTZ such as `now()`. We cast the latter to TIMESTAMP in UTC.
+2. DuckDB ignores the zone in a string that it converts to TIMESTAMP_NS. We rewrite the string in UTC.
+3. `time AT TIME ZONE 'Asia/Tokyo'` would treat our UTC time as Tokyo time. We refuse such a query.
 
-DuckDB's own parser and binder show where these cases occur. Any other query runs as it was typed.
+These cases are found in DuckDB's syntax tree and plan of the query. Any other query runs as it was typed.
 """
 
 import json
@@ -55,7 +55,7 @@ def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
 
 
 def _plan(connection: "DuckDBPyConnection", query: str) -> Node:
-    """Return DuckDB's plan for the query as JSON, which has the type of each expression or else an error."""
+    """Return DuckDB's plan for the query as JSON. It has the type of each expression, or else an error message."""
     plan: Node = json.loads(connection.execute("SELECT json_serialize_plan(?::VARCHAR)", [query]).fetchall()[0][0])
     return plan
 
@@ -104,7 +104,7 @@ def _cast_zoned(tree: Node, cast: Node) -> None:
         typed = {id(one) for part in _nodes(node) if part.get("class") == "CAST" for one in _nodes(part)}
         columns = (one for one in _nodes(node) if one.get("class") == "COLUMN_REF" and not _is_now(one))
         if node.get("function_name") == "timezone" and any(id(one) not in typed for one in columns):
-            # AT TIME ZONE is applied to a column whose type our casts might change, so the query is left as it is.
+            # Give up: a cast elsewhere could change this column's type, and so reverse what AT TIME ZONE does.
             return
     inner = {id(one) for node in zoned for one in _nodes(list(node.values()))}
     for node in (node for node in zoned if id(node) not in inner):
@@ -142,7 +142,7 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
     types = {id(child): kind for child, kind in _casts(plan)}
     for node in filter(_zoned_text, _nodes(plan)):
         uses.setdefault(_zoned_text(node), set()).add(_use(types.get(id(node), "")))
-    # A string may also be cast to a time indirectly, after it has become a column or an item of a list.
+    # Whether the query casts some string to a time. A literal may reach that cast through a column or a list.
     has_late_cast = any(
         _use(kind) in ("time", "date") and "VARCHAR" in json.dumps(child.get("return_type"))
         for child, kind in _casts(plan)
@@ -150,7 +150,7 @@ def _rewrite_texts(tree: Node, plan: Node) -> bool:
     is_changed = False
     for node in filter(_zoned_text, _nodes(tree)):
         text = _zoned_text(node)
-        # A literal that is missing from the plan is an argument of `range`, which DuckDB evaluates before planning.
+        # A literal that is not in the plan was an argument of `range`, evaluated earlier. Treat it as a time.
         found = uses.get(text, {"time"})
         if "date" in found or ("text" in found and ("time" in found or has_late_cast)):
             raise QueryError(f"the zone of {text!r} would be dropped here: write TIMESTAMPTZ before it, or use UTC")

@@ -1,6 +1,6 @@
-"""Defines the views of `raftpay sql`, over the Parquet files of segments and the `recent_…` tables that sql.py loads.
+"""Defines the SQL views of `raftpay sql`. They combine the segments' Parquet files with the rows still in memory.
 
-New columns go last, so that `SELECT *` keeps its order. In segments of older format versions they are NULL.
+New columns must go last, so that `SELECT *` keeps its order. Segments of older formats have NULL in such columns.
 """
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here)
@@ -51,11 +51,10 @@ _KIND: Final = (
     f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
     f"WHEN t.flags & {REVERSAL} != 0 THEN 'reversal' ELSE 'transfer' END"
 )
-# The amount that changed hands is 0 for a hold, which only reserves money, and for a void or expiry, which releases it.
+# SQL for the amount that a row has moved. It is 0 for holds, voids and expiries, which only reserve or release money.
 _MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
 _LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed and column.since != CARDS_VERSION]
-# These columns of the `transfers` view describe value dates, forced debits, and holds that were adjusted or partly
-# captured. Each value is computed from its own row alone.
+# The SQL, by column name, for the columns of the `transfers` view that card payments need. Each uses only its own row.
 CARD_COLUMNS: Final = {
     "value_date": "DATE '1970-01-01' + nullif(t.value_date, 0)::INTEGER",
     "is_forced": f"t.flags & {FORCED} != 0",
@@ -86,8 +85,8 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
             for manifest in manifests
             if table.name in manifest.tables
         ]
-        # Columns are matched by name, so that the widest type wins: `link` has 32 bits in old files. Hive partitioning
-        # is off, so that a folder named like env=prod does not become a column.
+        # union_by_name lets old and new files differ in their columns and integer widths. Hive partitioning is off, so
+        # that a folder named like env=prod does not become a column.
         options = "union_by_name = true, hive_partitioning = false"
         sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL BY NAME " if files else ""
         yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
@@ -151,18 +150,18 @@ def _later(name: str, default: int | str) -> str:
 
 
 def _json(text: str) -> str:
-    """Return SQL that parses a text column as a JSON object. An object without keys is stored as an empty string."""
+    """Return SQL that parses a text column as a JSON object. An empty string or NULL becomes {}."""
     return f"coalesce(nullif({text}, ''), '{{}}')::JSON"
 
 
 def _named(number: str, names: Iterable[IntEnum]) -> str:
-    """Return SQL that maps an enum's numbers to its names. The number 0, which older rows have, maps to NULL."""
+    """Return SQL that maps the column `number` to the names of an enum. The value 0 means unknown, and becomes NULL."""
     return f"CASE {number} {' '.join(f'WHEN {one.value} THEN {quoted(one.name.lower())}' for one in names if one)} END"
 
 
 def _notes() -> Iterator[str]:
     notes = f"t.flags = {NOTE}"
-    # The reference column holds JSON only in note rows, and DuckDB may parse it before it applies the WHERE clause.
+    # Only NOTE rows have JSON in `reference`. The CASE guards the parsing, which DuckDB may do before the WHERE clause.
     details = _json(f"CASE WHEN {notes} THEN t.reference END")
     yield (
         "CREATE OR REPLACE VIEW transactions AS SELECT t.id, t.link AS first_row, t.row - t.link AS legs, t.caller, "
@@ -185,9 +184,9 @@ def _notes() -> Iterator[str]:
 
 
 def _holds() -> Iterator[str]:
-    """Yield the SQL of the views `hold_steps` and `holds`.
+    """Yield the SQL of the views `hold_steps`, with each row that concerns a hold, and `holds`, with their states.
 
-    After an adjustment or a partial capture, a hold continues in a row whose id is the hold's id, a space and a number.
+    After an adjustment or a partial capture, a hold continues in a new row with the id "HOLD_ID NUMBER".
     """
     yield (
         "CREATE OR REPLACE VIEW hold_steps AS SELECT split_part(h.id, ' ', 1) AS hold_id, t.* FROM transfers t "
