@@ -1,8 +1,8 @@
 """Converts between decimal text and the integer minor units that the ledger stores, without ever using a float.
 
-The number of decimals (the exponent) of each currency comes from ISO 4217: list one of 2026, and the codes withdrawn
-since 2019 that ledgers still have. A code without an exponent, such as a token or gold, is counted in whole units.
-Payment files and all commands use this module, so "12.34" means the same everywhere.
+A currency's number of decimals (its exponent) comes from the 2026 edition of ISO 4217, plus the codes withdrawn since
+2019. A code without an exponent, such as a token or gold, is counted in whole units. Payment files and all commands use
+this module, so "12.34" means the same everywhere.
 """
 
 import re
@@ -12,7 +12,7 @@ from typing import Final
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import AMOUNT_MAX
 
-# Longer text is refused without parsing it, because the largest amount has only 19 digits.
+# An amount with more characters than this is refused without parsing. The largest valid amount has 19 digits.
 TEXT_LENGTH_MAX: Final = 40
 # With more decimals than this, one whole unit would not fit into a 64-bit amount.
 EXPONENT_MAX: Final = 18
@@ -45,7 +45,7 @@ _WITHOUT_EXPONENT: Final = frozenset(
 )
 
 _PLAIN: Final = re.compile(r"([0-9]+)(?:\.([0-9]+))?", re.ASCII)
-# This fast path matches the most common form of an amount, at a length that cannot overflow.
+# Matches amounts like 12.34 that are too short to overflow. `parse` has a fast path for them.
 _CENTS: Final = re.compile(r"[0-9]{1,16}\.[0-9][0-9]").fullmatch
 
 
@@ -59,9 +59,9 @@ def exponent_of(currency: str) -> int:
 
 
 def check_listed(currency: str, *, otherwise: str) -> None:
-    """Raise AmountError if ISO 4217 gives the code no decimals, so that a typo is not counted in whole units.
+    """Raise AmountError unless ISO 4217 defines the currency's decimals. This catches mistyped currency codes.
 
-    `otherwise` ends the message, and tells the user what to do if the code is intended.
+    `otherwise` is appended to the message, and tells the user what to do if the code is intended.
     """
     if currency in EXPONENTS:
         return

@@ -1,4 +1,4 @@
-"""Converts between Decimal and minor units. A conversion is exact or raises, whatever the decimal context says."""
+"""Converts between Decimal and minor units. It never rounds, and does not depend on the current decimal context."""
 
 from decimal import Decimal
 from typing import Final
@@ -23,7 +23,7 @@ def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = Non
     exact = Decimal(amount)
     if not exact:
         return 0
-    # Check the range first, because a Decimal's exponent can be too large to compute with.
+    # Check the range first, because converting a Decimal such as 1E+999999999 to an integer would take far too long.
     if exact.copy_abs() > to_decimal(AMOUNT_MAX, currency, decimals=places):
         raise AmountError(f"{exact} {currency} is more than an amount can hold: at most 2^63-1 minor units")
     if exact.adjusted() >= -places:

@@ -1,8 +1,7 @@
 """Parses amounts and currencies in regional notations, such as 1,234.50 or 1.234,50 € or CHF 1'234.50.
 
-Only a single point or comma before three digits is ambiguous, and this module returns both readings. A payment file
-decides by its other amounts (payments/formats/amounts.py), and the command line refuses such an amount. money.parse
-then validates the plain form.
+An amount like 1,234 or 1.234 is ambiguous, so this module returns both readings and the caller chooses. For a payment
+file, the file's other amounts decide. The command line refuses such an amount.
 """
 
 import re
@@ -61,7 +60,7 @@ _AMOUNT: Final = re.compile(
     rf"(?P<sign>[+-])? *(?P<before>{_UNIT})? *(?P<inner>[+-])?(?P<number>[.,]?[0-9](?:[0-9.,' ]*[0-9])?)"
     rf"(?P<dash>[.,]--?)? *(?P<after>{_UNIT})?(?P<last>-)?"
 )
-# There is one pattern for each decimal mark. Digits may be grouped in threes, or the Indian way, as in 12,34,567.
+# The pattern of a number, for each decimal separator. Digits may be grouped in threes, or as in India: 12,34,567.
 _NUMBERS: Final = {
     mark: re.compile(
         rf"(?P<whole>[0-9]*|[1-9][0-9]{{0,2}}(?P<group>[{other}' ])[0-9]{{3}}(?:(?P=group)[0-9]{{3}})*{indian})"
@@ -74,7 +73,7 @@ _NUMBERS: Final = {
 class WrittenAmount(NamedTuple):
     """An amount in a regional notation, split into its number, currency symbol and sign."""
 
-    # Maps each decimal mark with which the number can be read to the plain form of that reading.
+    # The number's value for each possible decimal separator. For 1,234 it is {".": "1234", ",": "1.234"}.
     readings: dict[str, str]
     # The currency symbol or code as it was written, or "" if there is none.
     unit: str
@@ -95,7 +94,7 @@ def split_amount(text: str) -> WrittenAmount | None:
     if found is None or (found["before"] and found["after"]):
         return None
     number, unit = found["number"], found["before"] or found["after"] or ""
-    # Refuse an unknown symbol. In "Fr.50" the point belongs to the symbol, but in "EUR.50" its meaning is unclear.
+    # An unknown currency symbol makes the text invalid. That includes "EUR." in "EUR.50", which could mean 50 or 0.50.
     if unit and not currencies_of(unit):
         return None
     if found["dash"]:
@@ -120,15 +119,15 @@ def currency_code(text: str) -> str:
     meant = currencies_of(text)
     if text.strip() == "£":
         return "GBP"
-    # Text that is already a valid code is kept, because a custom unit may be called FT or EURO.
+    # Text in the form of a code is not translated, because a custom currency may be called FT or EURO.
     is_own = re.fullmatch(r"[A-Z0-9._-]+", text.strip())
     return meant[0] if len(meant) == 1 and not is_own else text.strip().upper()
 
 
 def plain_number(written: WrittenAmount, mark: str, currency: str, places: int) -> str:
-    """Return the number, read with the decimal mark `mark`, in the plain form that money.parse accepts.
+    """Return the amount in the form that `money.parse` accepts, reading `mark` as its decimal separator.
 
-    Trailing zeros beyond `places` decimals are removed. Raises AmountError if the symbol is another currency's.
+    Trailing zeros beyond `places` decimals are removed. Raises AmountError if its symbol does not fit `currency`.
     """
     if written.unit and currency not in currencies_of(written.unit):
         raise money.AmountError(f"it is marked {written.unit}, but the currency is {currency}")
@@ -138,7 +137,7 @@ def plain_number(written: WrittenAmount, mark: str, currency: str, places: int) 
 
 
 def is_grouped(text: str, currency: str) -> bool:
-    """Return whether the comma in an amount such as 1,234 JPY must group thousands, as the currency has no decimals."""
+    """Return whether the text has a comma that must be a thousands separator, because the currency has no decimals."""
     return "," in text and money.EXPONENTS.get(currency) == 0
 
 

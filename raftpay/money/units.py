@@ -15,7 +15,7 @@ from raftpay.money import EXPONENTS, AmountError
 Units = Mapping[str, int]
 
 NO_UNITS: Final[Units] = MappingProxyType({})
-# The decimals of these codes cannot be set. XXX means "no currency", and raftpay's internal records use it.
+# The currency codes whose decimals a user cannot set: those of ISO 4217, and XXX, which raftpay's own records use.
 FIXED: Final = frozenset({*EXPONENTS, "XXX"})
 
 
@@ -33,9 +33,9 @@ def units_in(settings: Mapping[str, bytes], codes: Iterable[str] | None = None) 
 
 
 def setting_of(code: str, decimals: int) -> SetSetting:
-    """Return the setting change that records a unit's decimals, which the ledger refuses if it has different ones.
+    """Return the setting change that records a custom currency's decimals. It fails if others are already recorded.
 
-    Raises AmountError if the code is invalid or ISO 4217 fixes its decimals.
+    Raises AmountError if the code is invalid, or if ISO 4217 already defines its decimals.
     """
     if not is_currency(code):
         raise AmountError(f"found {code!r}, expected 1 to 12 of A-Z 0-9 . _ -")
