@@ -4,7 +4,7 @@ A row's reference is a line for people: the caller's name, and a description of 
 row also has an `AuditSubject`, which says the same for programs. Recovery and SQL read only the subject, so a
 description may be reworded. For the rows of older command versions, see legacy_audit_text.py.
 
-The subject is stored in the row's metadata column, but is no metadata of the transfer: queries and exports omit it.
+The subject is stored in the row's metadata column, but queries and exports do not show it as metadata.
 """
 
 from enum import StrEnum
@@ -18,7 +18,8 @@ from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.types import LOCAL_CALLER, UNIT_SETTINGS, Access, AuditEvent, SetSetting
 
 SUBJECT_KEY: Final = "audit subject"
-# A reference begins with the caller's name. This is the only name that contains spaces.
+# An audit row's reference begins with the caller's name and a space. This name for a local caller needs special
+# handling, because it contains spaces itself.
 _NAMELESS: Final = "a program on this machine "
 
 
@@ -36,7 +37,7 @@ class AuditRecord(NamedTuple):
 
 
 def audit_id(time: int) -> str:
-    """Return the id of the row that records the admin action of this time."""
+    """Return the id of the audit log's row for the admin action that happened at `time`."""
     return f"act {time}"
 
 
@@ -62,7 +63,7 @@ class AuditSubject(Struct, frozen=True):
 
 
 def subject_of(event: AuditEvent) -> AuditSubject:
-    """Return the subject of an admin action that the rules have accepted."""
+    """Return what an admin action changed, in structured form. The rules must have accepted the action."""
     change = event.change
     if isinstance(change, Access):
         return AuditSubject(SubjectKind.ACCESS, change.name)
@@ -77,7 +78,7 @@ def subject_of(event: AuditEvent) -> AuditSubject:
 
 
 def subject_metadata(subject: AuditSubject) -> dict[str, str]:
-    """Return the metadata that stores a subject. Digests depend on this encoding, so it must never change."""
+    """Encode an AuditSubject as a row's metadata. Digests depend on this encoding, so it must never change."""
     return {SUBJECT_KEY: msgspec.json.encode(subject).decode()}
 
 

@@ -6,12 +6,11 @@ happened. A lineage is a stretch of the ledger's history without data loss.
 
 1. A lineage is named by the bootstrap id of the cluster that began it. A switchover keeps the lineage, and any other
    recovery ends it.
-2. A position is named after the first lineage that reached it. So an event that survives a loss keeps its cursor, and
+2. A cursor names the lineage in which its event first happened. So an event that survives a loss keeps its cursor, and
    no other event ever gets that cursor.
-3. A cursor beyond the end of its lineage is lost, and its reader must rewind to that end.
-4. A cursor does not show whether its reader has handled later events. So rules 2 and 3 hold only for a reader that
-   declares that it rewinds. For any other reader, all positions are named after the newest lineage, and a loss
-   invalidates every cursor.
+3. If a cursor lies beyond the end of its lineage, its event was lost. The reader must then rewind to that end.
+4. Rules 2 and 3 apply only to a reader that declares that it can rewind. Any other reader may have handled lost events
+   beyond its saved cursor. So it gets cursors that name the newest lineage, and a loss invalidates all of them.
 
 Transfer events are sent as columns, which takes half the CPU time and a quarter of the bytes of separate objects.
 """
@@ -31,7 +30,7 @@ _CURSOR: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,19})-([0-9]{1,19})(@[0-9
 
 
 class LedgerPosition(NamedTuple):
-    """A position between two events: the numbers of the next row and the next account. Both only ever increase."""
+    """A position between two events of the change feed: the numbers of the next row and of the next account."""
 
     row: int
     account: int
@@ -54,17 +53,19 @@ def order_of(cursor: str) -> int:
 class Lineages(Struct, frozen=True):
     """The lineages of one ledger: the stretches of its history that data losses have separated."""
 
-    # The name of the oldest lineage.
+    # The name of the oldest lineage, which is the bootstrap id of the cluster that began it.
     first: str
-    # Each loss ends one lineage and begins the next.
+    # The data losses, oldest first. Each ends one lineage and begins the next.
     losses: tuple[Loss, ...] = ()
 
     def cursor_at(self, at: LedgerPosition) -> str:
         return f"{self.after(sum(at) - 1)[0]}-{at.row}-{at.account}"
 
     def after(self, order: int) -> tuple[str, LedgerPosition | None]:
-        """Return the lineage of the event that follows the first `order` events, and the position at which that lineage
-        ends. The position is None for the current lineage."""
+        """Return the lineage of the event after the first `order` events, and the position where that lineage ends.
+
+        The position is None for the current lineage, which has not ended.
+        """
         name = self.first
         for loss in self.losses:
             if order < order_of(loss.rewind_to):

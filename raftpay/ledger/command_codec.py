@@ -1,7 +1,7 @@
 """Encodes and decodes the commands in the Raft log. An entry is a version byte followed by a msgpack `Command`.
 
-Most commands only create transfers and transactions. If the compiled extension is available, such a command is not
-decoded into Python objects but wrapped in a `TransferCommand`, which decodes only the unusual transfers.
+Most commands only create transfers and transactions. If the compiled extension is available, such a command stays
+encoded inside a `TransferCommand`. Only the transfers that the compiled rules cannot handle become Python objects.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ _decoder: Final = msgspec.msgpack.Decoder(Command)
 _decode_transfers: Final = msgspec.msgpack.Decoder(list[Transfer]).decode
 _decode_transaction: Final = msgspec.msgpack.Decoder(Transaction).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
-# These two bits are not transfer flags. `scan_transfers` adds them to its result if any transfer has that field.
+# `scan_transfers` sets these extra bits in the flags that it returns if any transfer has metadata or a value date.
 HAS_METADATA: Final = 1 << 24
 HAS_VALUE_DATE: Final = 1 << 25
 
@@ -70,24 +70,26 @@ def encode_transactions(events: Sequence[Transaction]) -> bytes:
 def pack_transfers(transfers: Sequence[Transfer]) -> tuple[bytes, int, int] | None:
     """Encode transfers with compiled code, like `encode_events` but without the array header.
 
-    Returns the bytes, the union of all flags, and the flags of the last transfer. Returns None in the cases where
-    `scan_transfers` counts 0. Raises msgspec's errors.
+    Returns the bytes, all transfers' flags ORed together, and the last transfer's flags. Returns None if there is no
+    compiled code, or if that code cannot confirm that all fields are within their limits. Raises msgspec's errors.
     """
     return native.applying.pack_transfers(_encode(transfers)) if native.IS_COMPILED else None
 
 
 def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
-    """Scan encoded transfers without decoding them. Return their count, the union of their flags, and the last flags.
+    """Scan encoded transfers without decoding them.
 
-    A count above 0 proves that the array can be decoded and that no field exceeds its limit. A count of 0 proves
-    nothing, so the caller must decode the array. The count is always 0 without compiled code.
+    Returns their count, all their flags ORed together, and the last transfer's flags. A count above 0 proves that the
+    array can be decoded and that no field exceeds its limit. A count of 0 proves nothing, so the caller must decode the
+    array. The count is always 0 without compiled code.
     """
     return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
 
 
 def scan_transactions(transactions: bytes | memoryview) -> tuple[int, int]:
-    """Scan encoded transactions without decoding them. Return the number of legs and the union of the legs' flags.
+    """Scan encoded transactions without decoding them. Return the number of legs, and their flags ORed together.
 
-    The count is 0 in the same cases as in `scan_transfers`, and also if any transaction has conditions.
+    A count of 0 means that the caller must decode the array to check it. That is always the result without compiled
+    code, and if any transaction has conditions.
     """
     return native.applying.scan_transactions(transactions) if native.IS_COMPILED else (0, 0)

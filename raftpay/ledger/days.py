@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from raftpay.ledger.results import SettingResult
 from raftpay.ledger.types import SetSetting
 
-# The last day that fits in a row's 16-bit column, in the year 2149. Day 0 means that there is no date.
+# Days are counted from 1970-01-01. This day, in 2149, is the last that fits in 16 bits. Day 0 stands for "no date".
 DAY_MAX: Final = 65535
 OFFSET_MINUTES_MAX: Final = 14 * 60
 PERIOD_SETTINGS: Final = "period/"
@@ -60,7 +60,7 @@ class Calendar(NamedTuple):
         return (time + self.offset_minutes * _MINUTE) // _DAY
 
     def end_of(self, day: int) -> int:
-        """Return the last nanosecond of the day, counted from the epoch."""
+        """Return the timestamp of the day's last nanosecond."""
         return (day + 1) * _DAY - self.offset_minutes * _MINUTE - 1
 
     def value_day(self, value_date: int, timestamp: int) -> int:

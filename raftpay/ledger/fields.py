@@ -1,5 +1,4 @@
-"""Validates single fields of accounts and transfers, and encodes their metadata. The rules decide which result an
-invalid field gets.
+"""Validates single fields of accounts and transfers, and encodes their metadata.
 
 Metadata is a small map of strings. It is stored as a JSON object with sorted keys and no whitespace, or as "" if it is
 empty. Equal maps have equal texts, so rows can be compared and hashed by that text, and SQL can read it as JSON. This
@@ -29,7 +28,7 @@ _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 
 def is_id(text: str) -> bool:
     """Return whether `text` is a valid account or transfer id: 1-64 characters in the range 0x21-0x7e."""
-    # Printable ASCII is 0x20-0x7e. These string methods run in C and take half the time of a regular expression.
+    # These string methods take half the time of a regular expression.
     return 0 < len(text) <= ID_LENGTH_MAX and text.isascii() and text.isprintable() and " " not in text
 
 

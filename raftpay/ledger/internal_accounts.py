@@ -1,20 +1,21 @@
 """Names the accounts and ids that raftpay uses for itself: the audit log, the register of payment files, the markers of
 hold owners, and benchmark accounts.
 
-The change feed, SQL and exports all mark internal records by this one definition. A transfer is internal if both of its
-accounts are, and a transaction if all its legs are. The currency must match too, so that no choice of ids can hide real
-money from a filter.
+The change feed, SQL and exports all use this module to mark records as internal. An account is internal if it has both
+a reserved id prefix and the currency of that prefix, so a choice of ids alone cannot hide real money from a filter. A
+transfer is internal if both its accounts are, and a transaction is internal if all its legs are.
 """
 
 from typing import Final
 
-# The prefix of the audit log's accounts. No request can name them, because a valid id has no space.
+# The ids of the audit log's accounts start with this. Clients cannot use those ids, because a valid id has no space.
 SYSTEM_PREFIX: Final = "raftpay "
 # `raftpay pay` records its files and runs in these two accounts (payments/register.py).
 FILES_ACCOUNT: Final = "raftpay:files"
 RUNS_ACCOUNT: Final = "raftpay:runs"
 BENCH_PREFIX: Final = "raftpay:bench:"
-# The prefix of deliberately failed transfer ids that record who placed a hold (server/limited_writes.py).
+# To record who placed a hold, the leader sends a transfer that is meant to fail, so that only its id is stored
+# (server/limited_writes.py). Such ids start with this prefix.
 MARK_PREFIX: Final = "raftpay:mark:"
 # These are the ISO 4217 codes for "no currency" and for testing.
 NO_CURRENCY: Final = "XXX"

@@ -30,7 +30,7 @@ SUBJECT_SQL: Final = {
 
 
 def subject_in_text(what: str) -> AuditSubject:
-    """Return the subject of an admin action from before command version 6, given its description."""
+    """Return what an admin action from before command version 6 changed, by parsing its description."""
     match what.split(" "):
         case ["add_access" | "remove_access", name, *_]:
             return AuditSubject(SubjectKind.ACCESS, name)

@@ -46,7 +46,7 @@ class TransactionResults(Results, frozen=True, array_like=True):
 
 
 def spendable(balance: int, debits_pending: int, overdraft_limit: int) -> int:
-    """Return what an account may spend under this overdraft limit. It is negative if the account is beyond it."""
+    """Return what an account may spend under this overdraft limit. A negative result means it is over the limit."""
     return balance - debits_pending + overdraft_limit
 
 
@@ -84,10 +84,9 @@ class AccountRecord(Struct, frozen=True):
     def available(self) -> int | None:
         """Return the largest transfer that the account's limit allows now.
 
-        The result is None if the account has no limit, and 0 if it is frozen or closed. With
-        DEBITS_MUST_NOT_EXCEED_CREDITS it is what can be debited, balance - debits_pending + overdraft_limit. With
-        CREDITS_MUST_NOT_EXCEED_DEBITS it is what can be credited, -balance - credits_pending. It is 0 if a forced
-        transfer or a forced limit has put the account beyond its limit.
+        With DEBITS_MUST_NOT_EXCEED_CREDITS, this is what can be debited: balance - debits_pending + overdraft_limit.
+        With CREDITS_MUST_NOT_EXCEED_DEBITS, it is what can be credited: -balance - credits_pending. An account with
+        neither flag gives None. An account that is frozen, closed or already beyond its limit gives 0.
         """
         if self.status != "open":
             return 0
@@ -166,7 +165,7 @@ _COMPARED: Final = TransferRecord.__struct_fields__.index("captured")
 
 
 class SentRecord(TransferRecord, frozen=True, gc=False, omit_defaults=True):
-    """A TransferRecord as a node encodes it. The fields after `transaction_id` are omitted while they are empty."""
+    """A TransferRecord for replies. Its encoding omits default values of the fields after `transaction_id`."""
 
     metadata: dict[str, str]
     by: str
@@ -227,7 +226,7 @@ class CurrencyTotals(Struct, frozen=True):
         return self.debits_posted == self.credits_posted and self.debits_pending == self.credits_pending
 
     def in_decimal(self) -> dict[str, str | int]:
-        """Return the totals as they are sent: with sums as decimal text, because msgpack integers end at 2^64-1."""
+        """Return the totals for a reply, with the sums as decimal strings, because msgpack integers end at 2^64-1."""
         return {
             "currency": self.currency,
             "accounts": self.accounts,
@@ -243,9 +242,9 @@ class Page(Struct, Generic[Item], frozen=True):
 
     cursor: pass it in the next query to continue. It is empty on the last page.
 
-    A page may hold fewer items than the limit, even none, and still have a cursor, because the work per page is
-    bounded. A page has at most 256 items for one account and 2,048 transfers otherwise, and scans a limited number of
-    rows. The clients' `iter_` methods follow the cursors for you.
+    The work per page is bounded, so a page may have fewer items than the limit, even none, and still have a cursor. A
+    page of one account's history has at most 256 items, and any other page of transfers at most 2,048. The clients'
+    `iter_` methods follow the cursors for you.
     """
 
     items: list[Item]
@@ -315,10 +314,12 @@ class Loss(Struct, frozen=True):
 
 
 class ChangePage(Struct, frozen=True, omit_defaults=True):
-    """A page of consecutive events. It never ends inside a chain or transaction, so it may exceed the limit.
+    """A page of consecutive events from the change feed.
 
-    cursor: where to continue. It is never empty, and may advance even if there are no items.
-    is_end: whether there were no further events.
+    A page never splits a linked chain or a transaction, so it may have more events than the requested limit.
+
+    cursor: pass it as `after` to get the next page. It is never empty, and may advance even if there are no items.
+    is_end: whether the page reached the ledger's newest event.
     losses: all data losses that the ledger has had, oldest first.
     is_copy: whether the ledger is a test copy, whose events are not real.
     """
@@ -351,8 +352,8 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
 class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Asks for the transfers that match every given field. A field that is None matches everything.
 
-    metadata: key-value pairs that each transfer must have. A search uses the index of the reference if one is given, or
-    else the index of the first pair, so put the rarest pair first.
+    metadata: key-value pairs that each transfer must have. Put the rarest pair first: unless a reference is given, only
+    the first pair is looked up in an index.
     """
 
     reference: str | None = None
@@ -378,8 +379,10 @@ class HoldsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
 
 class AccountsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks for the accounts whose id starts with `prefix` and that match every other given field, in order of creation.
-    `reference` and `metadata` work as in TransferQuery."""
+    """Asks for the accounts whose id starts with `prefix` and that match every other given field, oldest first.
+
+    metadata: key-value pairs that each account must have.
+    """
 
     prefix: str = ""
     currency: str | None = None

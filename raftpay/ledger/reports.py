@@ -10,9 +10,9 @@ from msgspec import Meta, Struct
 
 from raftpay.ledger.types import ID_LENGTH_MAX, TIME_MAX, Unsigned
 
-# One part of a sum may read this many accounts and rows.
+# A large sum of balances is computed over several requests. One request reads at most this many accounts and rows.
 PART_WORK_MAX: Final = 1 << 18
-# A query for the related transfers of one payment returns at most this many.
+# A query for the transfers that belong to one payment (its hold, captures and refunds) returns at most this many.
 RELATED_MAX: Final = 256
 
 Name = Annotated[str, Meta(max_length=ID_LENGTH_MAX)]
@@ -24,7 +24,8 @@ class BalancesQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     depth: groups the accounts by the first `depth` colon-separated parts of their ids. 0 gives a single total.
     at: a past time to report on, in nanoseconds since the epoch, inclusive.
-    value_date: instead of `at`, reports on the end of this day, including later bookings with a value date up to it.
+    value_date: instead of `at`, reports on the end of this day. Later bookings count if they are back-dated to this day
+    or an earlier one.
     account_id: instead of a prefix, selects this one account.
     position: the position from an earlier answer. Anything that has entered the ledger since then is ignored.
     limit: the number of groups per page, or None for all.
@@ -77,10 +78,11 @@ class BalanceSheet(Struct, frozen=True):
 
 
 class ValueQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks for the transfers that moved money on one account, ordered by value date and then by booking.
+    """Asks for the transfers that moved money on one account, ordered by value date and then by time of booking.
 
     date_from, date_to: the first and last value date, inclusive.
-    position: works as in BalancesQuery. By default, all pages use the position of the first page.
+    position: the position from an earlier answer. Anything that has entered the ledger since then is ignored. By
+    default, all pages use the position of the first page.
     """
 
     account_id: str
@@ -103,12 +105,13 @@ class PeriodLock(Struct, frozen=True):
 
 
 class SumProgress(Struct, array_like=True):
-    """Records how far a sum that is computed in several parts has come.
+    """The point at which a sum of balances continues, if the sum takes several requests.
 
-    time: bookings up to this time count.
-    account, row: the accounts from number `account` on have yet to be added, with their balances before `row`.
-    looks_up: whether those balances are looked up one by one.
-    late: the value day and row from which back-dated rows have yet to be added.
+    time: only bookings up to this time count.
+    account: the number of the next account to add.
+    row: the remaining accounts are added with the balances that they had before this row.
+    looks_up: whether those balances are looked up one by one, rather than derived from the current balances.
+    late: the (value day, row number) from which back-dated transfers have yet to be added, or None.
     """
 
     time: Unsigned
@@ -119,7 +122,9 @@ class SumProgress(Struct, array_like=True):
 
 
 class SumPart(Struct, frozen=True):
-    """One part of a sum of balances. Add up the lines of all parts: one part alone means nothing and may be negative.
+    """One reply to a sum of balances that may take several requests.
+
+    Add up the lines of all replies. The figures of a single reply mean nothing alone, and may be negative.
 
     lines: tuples with the fields of GroupTotals.
     progress: send it with `position` to get the next part. It is null after the last part.

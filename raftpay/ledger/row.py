@@ -1,14 +1,16 @@
-"""The ledger's rows, and the column-oriented blocks that hold them in memory. A row is a transfer, the expiry of a
-hold, or a note. Rows are numbered over the whole life of the ledger and never change.
+"""The ledger's rows, and the column-oriented blocks that store them in memory.
+
+A row is a transfer, the expiry of a hold, or a *note*, which records an account change or a transaction. Rows are
+numbered over the whole life of the ledger and never change.
 
 Each field of `LedgerRow` declares its column once. Blocks, snapshots, digests, segments, Parquet files, lookup files
 and the SQL view are all derived from that declaration.
 
 1. A new column goes at the end, with a default of 0 or "" and with `since`, the command version that can first fill it.
    The order, names and types of existing columns never change, because stored bytes and digests depend on them.
-2. The *version* of some rows is the highest `since` among the columns in which they have a value. Rows are hashed and
-   stored with the columns of their version, and readers fill in the others. So a new column changes no byte and no
-   digest until a command uses it, and nodes of two releases agree during an upgrade.
+2. Rows are hashed and stored only with the columns of their *version*, which is the highest `since` among the columns
+   in which they have a value. Readers fill in the other columns. So a new column changes no byte and no digest until a
+   command uses it, and nodes of two releases agree during an upgrade.
 """
 
 from array import array
@@ -37,7 +39,7 @@ _Cells = TypeVar("_Cells", list[str], "array[int]")
 class Column(Struct, frozen=True):
     """Describes how one field of LedgerRow is stored."""
 
-    # The column's name in RowColumns and in lookup files.
+    # The column's attribute name in RowColumns, such as "amounts". The history's lookup files use the same name.
     plural: str
     type: str
     # The first command version that can fill the column.
@@ -56,7 +58,7 @@ class Column(Struct, frozen=True):
 
 
 class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
-    """One immutable row of the ledger: a transfer, the expiry of a hold, or a note (system_rows.py)."""
+    """One immutable row of the ledger: a transfer, a hold's expiry, or a note of another event (system_rows.py)."""
 
     row: int
     # An expiry has an empty id.
@@ -66,22 +68,22 @@ class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
     credit: Annotated[int, Column("credits", ACCOUNT)]
     # The amount is in minor units. For a void or an expiry, it is the amount that was released.
     amount: Annotated[int, Column("amounts", INT64)]
-    # Timestamps are in nanoseconds and ascend with the rows, except for some imports (RowStore.is_out_of_order).
+    # Timestamps are in nanoseconds and ascend with the row numbers, unless RowStore.is_out_of_order is set.
     timestamp: Annotated[int, Column("timestamps", INT64)]
     code: Annotated[int, Column("codes", UINT16)]
-    # A transfer has the TransferFlag bits that were sent (but see ADJUST and TAKE_REST below). Other rows have only
-    # EXPIRY or only NOTE.
+    # A transfer's flags are stored as sent, except that TAKE_REST is removed and ADJUST also sets VOID. The row of an
+    # expiry has only the flag EXPIRY, and a note has only NOTE.
     flags: Annotated[int, Column("flags", UINT16)]
     reference: Annotated[str, Column("references", TEXT)]
-    # A hold stores its slot in PendingTable here, and a row with a target stores the target's row number. Other
-    # transfers have NO_LINK.
+    # For a hold, this is its number among all holds (its slot in PendingTable). For a post, void, reversal or expiry,
+    # it is the row number of the target. Other transfers have NO_LINK.
     link: Annotated[int, Column("links", INT64)]
     # These are the id and amount of the transfer that this row posts, voids, reverses or expires, or "" and 0. A post,
     # void or expiry subtracts the target's amount from the pending balances.
     target_id: Annotated[str, Column("target_ids", TEXT, is_digested=False, is_sealed=False)]
     target_amount: Annotated[int, Column("target_amounts", INT64, is_digested=False)]
-    # The timeout of a hold, where 0 means never, or the new timeout that an ADJUST sent. A row that continues a hold
-    # has the remaining time, rounded up.
+    # For a hold, this is its timeout, where 0 means never. For an ADJUST, it is the new timeout. For a row that
+    # reserves the rest of a changed hold, it is the remaining time, rounded up.
     timeout_s: Annotated[int, Column("timeouts", INT64)]
     # The name of the caller who sent the request, or "" for an expiry.
     caller: Annotated[str, Column("callers", TEXT, since=4)] = ""
@@ -91,10 +93,11 @@ class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
     transaction_id: Annotated[str, Column("transaction_ids", TEXT, since=4)] = ""
     # The value date in days since 1970-01-01, or 0 if none was sent.
     value_date: Annotated[int, Column("value_dates", UINT16, since=5)] = 0
-    # For an ADJUST and for a row that continues a hold, this is the hold's captured plus reserved amount.
+    # The total of a changed hold: what was captured plus what is still reserved. It is set only in the row of an ADJUST
+    # and in a row that reserves the rest of a hold.
     hold_total: Annotated[int, Column("hold_totals", INT64, since=5)] = 0
-    # A row that continues a hold has the deadline here, in nanoseconds, or 0 for never. Because no flag bit is left, a
-    # reversal has 1 here if it is marked as a partial refund (rules/transfers.py).
+    # In a row that reserves the rest of a changed hold, this is the deadline in nanoseconds, or 0 for never. In a
+    # reversal, the value 1 marks a partial refund (rules/transfers.py), because no flag bit is free for that mark.
     expires_at: Annotated[int, Column("deadlines", INT64, since=5)] = 0
 
 
@@ -108,7 +111,7 @@ _all_of: Final = attrgetter(*(column.plural for column in COLUMNS))
 
 
 def columns_of(version: int) -> list[Column]:
-    """Return the columns that rows of this command version are stored with, which are a prefix of COLUMNS."""
+    """Return the columns that exist in this command version. They are always a prefix of COLUMNS."""
     return [column for column in COLUMNS if column.since <= version]
 
 
@@ -118,7 +121,6 @@ def new_texts() -> list[str]:
 
 
 def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
-    """Concatenate several text columns into a new one."""
     whole = new_texts()
     for part in parts:
         whole.extend(part)
@@ -158,8 +160,7 @@ class RowColumns:
             setattr(self, column.plural, cells)
 
     @property
-    def all(self) -> tuple[Any, ...]:  # Each column holds either texts or numbers.
-        """Return all columns, in the order of COLUMNS."""
+    def all(self) -> tuple[Any, ...]:
         return _all_of(self)
 
     def texts(self, version: int = VERSIONS[-1]) -> list[list[str]]:
@@ -172,15 +173,12 @@ class RowColumns:
 
     @property
     def version(self) -> int:
-        """Return the lowest command version whose columns can hold these rows.
-
-        The result depends only on the values, so it is the same on every node.
-        """
+        """Return the oldest command version that has all the columns in which these rows have a value."""
         used = (column.since for column in reversed(LATER_COLUMNS) if _has_values(getattr(self, column.plural)))
         return next(used, FIRST_VERSION)
 
-    # at(offset, row) returns the LedgerRow at an offset, with the given row number. The method is generated, because a
-    # loop over the columns takes twice as long and every lookup would pay for it.
+    # `at(offset, row)` builds the LedgerRow at this offset, and gives it the row number `row`. The method's code is
+    # generated, because a loop over the columns would take twice as long on every lookup.
     at: ClassVar[Callable[["RowColumns", int, int], LedgerRow]] = eval(  # noqa: S307  (only names from the table)
         f"lambda self, offset, row: LedgerRow(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
     )
@@ -201,7 +199,6 @@ class RowColumns:
             cells.extend(default * (len(self.ids) - len(cells)))
 
     def only(self, is_kept: Sequence[int]) -> "RowColumns":
-        """Return a copy with only the rows whose entry in `is_kept` is 1."""
         return RowColumns(selected(cells, is_kept) for cells in self.all)
 
 
@@ -243,11 +240,11 @@ VOID: Final = int(TransferFlag.VOID_PENDING)
 REVERSAL: Final = int(TransferFlag.REVERSAL)
 FORCED: Final = int(TransferFlag.FORCED)
 KEEP_REST: Final = int(TransferFlag.KEEP_REST)
-# The stored row of an adjustment also has the VOID flag, because it ends the hold's previous row.
+# An ADJUST voids the hold's current row and adds a new one, so it is stored with the VOID flag too.
 ADJUST: Final = int(TransferFlag.ADJUST)
-# A transfer with one of these flags may add two rows: its own, and one that continues its hold.
+# A transfer with one of these flags may add a second row, which reserves the rest of its hold.
 CONTINUING: Final = ADJUST | KEEP_REST
-# TAKE_REST is never stored in a row, which has the computed amount instead.
+# Rows never store TAKE_REST. They store the amount that the ledger computed for it.
 TAKE_REST: Final = int(TransferFlag.TAKE_REST)
 # These flags for card payments exist since CARDS_VERSION.
 CARD_FLAGS: Final = FORCED | KEEP_REST | ADJUST | TAKE_REST
@@ -301,19 +298,20 @@ class RowBlock(RowColumns):
 
     def __init__(self, first: int, first_slot: int, first_failed: int) -> None:
         super().__init__()
-        # The next three fields count the rows, holds and failed ids that came before this block.
+        # The numbers of the block's first row, first hold and first refused id, each counted over the whole ledger.
         self.first = first
         self.first_slot = first_slot
         self.first_failed = first_failed
-        # The row numbers of the block's holds, in slot order.
+        # The row numbers of the holds in this block, ascending.
         self.pending_rows = array("q")
-        # The ids that refusals have used up, in order. `refusals` has the reason for each.
+        # The ids that were refused and can never be used again, in order. `refusals` has the reason for each.
         self.failed: list[str] = []
         self._metadata_bytes: int | None = None
         self.refusals: list[Refusal] = []
         self._endings: dict[int, int] = {}
         self._reversals: dict[int, list[int]] = {}
-        # These count the rows that `endings`, `reversals` and `dated` have indexed so far.
+        # The methods `endings`, `reversals` and `dated` build their indexes lazily. These count the rows indexed so
+        # far.
         self.endings_known = self.reversals_known = self._dated_known = 0
         self._dated: dict[int, array[int]] = {}
 
@@ -329,7 +327,7 @@ class RowBlock(RowColumns):
 
     @property
     def metadata_bytes(self) -> int:
-        """Return the UTF-8 size of all metadata in the block. The result is cached, so the block must be closed."""
+        """Return the UTF-8 size of the block's metadata. The result is cached, so no rows may be added afterwards."""
         if self._metadata_bytes is None:
             self._metadata_bytes = self.count_metadata_bytes()
         return self._metadata_bytes
@@ -341,13 +339,12 @@ class RowBlock(RowColumns):
         return len("".join(texts).encode())
 
     def offsets_with(self, flags: int) -> Iterable[int]:
-        """Return the offsets of the rows that have any of these flags."""
         return () if self.is_plain else compress(count(), map(flags.__and__, self.flags))
 
     def endings(self) -> dict[int, int]:
-        """Map the row number of each hold that this block ends to the offset of its post, void or expiry.
+        """Return a map from a hold's row number to the offset of the post, void or expiry in this block that ended it.
 
-        Call this only between commands, because rows that it has indexed must not be rolled back.
+        Call this only between commands, because the map is cached and a rollback would not update it.
         """
         first, self.endings_known = self.endings_known, len(self.flags)
         if first < self.endings_known and not self.is_plain:
@@ -373,7 +370,6 @@ class RowBlock(RowColumns):
         return self._dated
 
     def next_block(self) -> "RowBlock":
-        """Return an empty block that continues where this one ends."""
         return RowBlock(self.end, self.first_slot + len(self.pending_rows), self.first_failed + len(self.failed))
 
     def change(self, offset: int) -> tuple[int, int]:

@@ -1,18 +1,17 @@
-"""The interface through which the ledger reads old rows from disk, and the types in which it hands them over. The
-history package implements it.
+"""The interface through which the ledger reads old rows from disk, and the types in which the ledger passes rows on to
+be written. The history package implements the interface.
 
 The history is divided into *segments*. A segment is a range [first, last) of rows, with the accounts that were opened
-and the ids that failed in that time. The ledger chooses the boundaries itself, between two commands and by counting
-entries, so all nodes choose the same ones. A segment never changes again, and may have failed ids but no rows.
-`SegmentRows` is its content, ready to be written. It leaves out what can still change: how a hold ended, and how much
-of a transfer was refunded.
+and the ids that were refused in that time. It may have refused ids but no rows. The ledger ends a segment between two
+commands, based on a count of rows and refused ids, so all nodes choose the same boundaries. A segment never changes
+again. So it leaves out how a hold ended and how much of a transfer was refunded, which later rows decide.
 
 A segment is *sealed* once it is safely on disk. Its rows may then be dropped from memory, and the ledger reads them
-from a `SealedHistory`. That may hold more than the ledger has dropped, and even more than it has applied, because a
-node that restarts from a snapshot applies entries whose rows it sealed before. So the ledger asks only about rows below
-a limit of its own, and ignores any row at or above that limit.
+from a `SealedHistory`. The disk can even be ahead of the ledger, because a node that restarts from a snapshot applies
+log entries whose rows it has already sealed. So the ledger asks only about rows that it has dropped, and ignores any
+later row in an answer.
 
-Accounts are identified by their row numbers in the Accounts table, which never change.
+Accounts are identified by their numbers in the Accounts table, which never change.
 """
 
 from array import array
@@ -31,7 +30,7 @@ from raftpay.ledger.types import TIME_MAX
 # An account's balances are always in this order: debits pending, debits posted, credits pending, credits posted.
 Balances = tuple[int, int, int, int]
 BalanceColumns = tuple["array[int]", "array[int]", "array[int]", "array[int]"]
-# The five columns that determine how some rows changed balances. MOVES lists their names in order.
+# The five columns of some rows that are needed to compute their effect on balances. MOVES names the columns in order.
 Moves = Sequence["array[int]"]
 MOVES: Final = ("debit", "credit", "flags", "amount", "target_amount")
 
@@ -44,8 +43,8 @@ class ValueKey(NamedTuple):
 
     account: int
     first_day: int
-    # The length of the range is 1. With ANY_ACCOUNT it may also be one of DAY_SPANS, if `first_day` is a multiple of
-    # that span.
+    # The number of days in the range, which is normally 1. A key for ANY_ACCOUNT may instead use a value from
+    # DAY_SPANS, if `first_day` is a multiple of that value.
     days: int
 
     def is_of(self, row: LedgerRow) -> bool:
@@ -64,7 +63,7 @@ class FailedId(Struct, frozen=True, gc=False):
 
 
 class TargetTotals(Struct, frozen=True, gc=False):
-    """Summarises the rows that post, void, expire or reverse one row: the union of their flags, and their total."""
+    """Summarises the rows that post, void, expire or reverse one row: their flags ORed, and their summed amounts."""
 
     flags: int = 0
     amount: int = 0
@@ -86,7 +85,7 @@ class RowQuery(Struct, frozen=True):
     newest_first: bool = False
     code: int | None = None
     reference: str | None = None
-    # A row's currency is that of its debit account. Queries about one account do not set this filter.
+    # Selects the rows whose debit account has this currency. Queries about one account do not set this filter.
     currency: str | None = None
     # In a query about one account, this selects its debits or its credits, or both if it is empty.
     direction: Direction = ""
@@ -97,18 +96,18 @@ class RowQuery(Struct, frozen=True):
     with_balances: bool = False
     # A metadata key and value that the row must have. Queries about one account do not set this filter.
     metadata: tuple[str, str] | None = None
-    # `value_key` and `target` are each used as the only filter, and never in queries about one account.
+    # A query that sets `value_key` or `target` sets no other filter. Queries about one account set neither.
     value_key: ValueKey | None = None
     # Selects the rows that post, void or reverse the row with this number.
     target: int | None = None
-    # The ids and currencies of all accounts, given if one account's rows go straight into a reply. Any row may then be
-    # returned as a `Raw` with the msgpack of its TransferRecord, or of its BalanceRecord if `with_balances` is set. The
-    # first of consecutive `Raw`s has the bytes of them all, and the others are empty.
+    # The ids and currencies of all accounts. Setting this lets the history encode one account's rows for a reply. It
+    # may then return any row as a msgspec `Raw` of its TransferRecord, or of its BalanceRecord if `with_balances` is
+    # set. In a run of consecutive `Raw`s, the first contains the bytes of the whole run and the others are empty.
     names: tuple[list[str], list[str]] | None = None
 
     @property
     def is_keyed(self) -> bool:
-        """Return whether an index finds the query's rows, so that its range may cover the whole history."""
+        """Return whether an index can find the query's rows. Only such a query may span the whole history."""
         return bool(self.reference or self.metadata or self.value_key) or self.target is not None
 
     @property
@@ -139,8 +138,7 @@ class AccountRow(Struct, frozen=True, gc=False):
 
 
 class BalancedRow(Struct, frozen=True, gc=False):
-    """A row, and the balances of its debit and credit account right after it. For a note, the balances are
-    undefined."""
+    """A row, and the balances of its two accounts right after it. A NOTE row has undefined balances."""
 
     ledger_row: LedgerRow
     debit: Balances
@@ -148,9 +146,10 @@ class BalancedRow(Struct, frozen=True, gc=False):
 
 
 class BalancedColumns:
-    """Many BalancedRows as columns. `all` has one list for each field of LedgerRow, then one for each of 8 balances."""
+    """Many BalancedRows as columns. `all` has one list per field of LedgerRow, then four balance lists for the debit
+    account and four for the credit account."""
 
-    def __init__(self, columns: Iterable[list[Any]] | None = None) -> None:  # Each column holds numbers or texts.
+    def __init__(self, columns: Iterable[list[Any]] | None = None) -> None:
         self.all = [[] for _ in range(len(_FIELDS) + 8)] if columns is None else list(columns)
 
     def __len__(self) -> int:
@@ -175,12 +174,9 @@ _FIELDS: Final = {name: place for place, name in enumerate(LedgerRow.__struct_fi
 
 
 class AccountRows(Struct, frozen=True):
-    """The result of a query on the rows of one account."""
-
-    # The matching rows, in the requested order.
     rows: Sequence[AccountRow]
-    # How many of the account's rows were scanned, including expiries and rows that did not match. The scan stops at the
-    # match that reaches the limit.
+    # How many of the account's rows were scanned, including expiries and rows that did not match. The scan stops as
+    # soon as it has found as many matches as the query's limit.
     looked_at: int
     # The number of the account's next row that was not scanned, or None if there is none.
     next_row: int | None
@@ -191,16 +187,15 @@ class SealedHistory(Protocol):
 
     @property
     def segments(self) -> int:
-        """Return how many segments are on disk, counted from 0 without a gap. The ledger drops only those segments."""
+        """Return how many consecutive segments, from segment 0 on, are on disk. Only those may leave memory."""
 
     def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
-        """Return the ids that may be in the first `segments` segments, as transfers or failed ids.
+        """Return those `ids` that may be in the first `segments` segments, as transfers or as refused ids.
 
-        False positives are allowed, but false negatives are not. No id is empty.
+        False positives are allowed, but false negatives are not. The caller passes no empty id.
 
-        The ledger calls this once per command with all its ids, and nearly always finds nothing, so it must take about
-        a microsecond per id. That also holds when a restarted node applies entries that are in later segments: all
-        their ids are on disk, but must not be searched for.
+        The ledger calls this with all ids of every command, so it must take about a microsecond per id. It must be just
+        as fast for ids that are only in later segments, which a restarted node passes while it applies its log again.
         """
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
@@ -213,20 +208,20 @@ class SealedHistory(Protocol):
         """
 
     def end_before(self, time: int) -> Slices[int]:
-        """Return the row number after the last stored row with a timestamp before `time`, or else the first row's.
+        """Return the row number that follows the last stored row with a timestamp before `time`.
 
-        The ledger calls this only while timestamps ascend with the row numbers.
+        If there is no such row, return the first row's number. The ledger calls this only if timestamps ascend.
         """
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:
-        """Return the rows that match the query. `currencies` holds the currency of each account.
+        """Return the rows that match the query. `currencies` lists the currency of each account.
 
-        Unless the query uses an index, its range is at most some ten thousand rows. An indexed query with a limit of 0
-        returns nothing, but warms the caches for the same query with a limit.
+        A query that uses no index spans at most a few tens of thousands of rows. An indexed query with a limit of 0
+        returns nothing, and only warms the caches for the real query.
         """
 
     def moves(self, first: int, last: int) -> Slices[list[Moves]]:
-        """Return the columns that change balances for the rows [first, last), of which there are a few thousand."""
+        """Return the columns needed to compute balance changes, for the rows [first, last): a few thousand at most."""
 
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         """Return all rows in [first, last), with expiries and balances. The ledger asks for a few hundred at most."""
@@ -238,7 +233,7 @@ class SealedHistory(Protocol):
         """
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        """Return the account's last row before row `last` and at or before `time`. The row may be an expiry."""
+        """Return the account's newest row, expiries included, with a number below `last` and a timestamp <= `time`."""
 
 
 class SegmentAccounts(Struct, frozen=True):
@@ -254,7 +249,8 @@ class SegmentAccounts(Struct, frozen=True):
     created_at: "array[int]"
     # The overdraft limit that each account was opened with.
     first_limits: "array[int]"
-    # The last three columns mean the same as in Accounts. Before command version 4 they hold "", "" and 0.
+    # For each account, `callers` has who opened it, `metadata` its original metadata, and `first_rows` the ledger's row
+    # count at its opening. Accounts from before command version 4 have "", "" and 0.
     callers: list[str]
     metadata: list[str]
     first_rows: "array[int]"
@@ -263,13 +259,11 @@ class SegmentAccounts(Struct, frozen=True):
 class SegmentRows(Struct, frozen=True):
     """The content of one segment of history, ready to be written to disk."""
 
-    # Segments are numbered from 0.
     number: int
     first: int
     last: int
     # The ledger's time at the end of the segment. Every later row comes from a command with a later time.
     time: int
-    # The columns of the rows [first, last).
     cells: RowColumns
     # `failed` lists the ids refused in this segment, with one reason each in `refusals`. `first_failed` counts the ids
     # that failed in earlier segments.
@@ -282,7 +276,7 @@ class SegmentRows(Struct, frozen=True):
     # of the opening columns did not exist yet and starts at 0.
     opening: BalanceColumns
     closing: BalanceColumns
-    # These two lists are indexed by account number. The ledger owns them and may append to them, so nobody else may
-    # change them.
+    # The ids and currencies of all accounts, by account number. These are the ledger's own lists, so they may grow, and
+    # a reader must not change them.
     account_ids: list[str]
     account_currencies: list[str]

@@ -12,7 +12,7 @@ Answer = TypeVar("Answer")
 
 
 class DiskJob:
-    """Work that may block on the disk. Iterating over `steps` does the work, and whoever does so sets `error`."""
+    """Work that may block on the disk. To run it, iterate over `steps`, and store any exception in `error`."""
 
     __slots__ = ("error", "steps")
 
@@ -23,7 +23,7 @@ class DiskJob:
 
 # The generator yields a DiskJob or None. The type is Any because mypy would otherwise refuse a bare `yield`.
 Slices = Generator[Any, None, Answer]
-# A RunJob runs the job off the event loop, and then calls the callback on the loop.
+# A function that runs a DiskJob in a thread, and then calls the given callback on the event loop.
 RunJob = Callable[[DiskJob, Callable[[], None]], None]
 
 

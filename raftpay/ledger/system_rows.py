@@ -1,22 +1,22 @@
 """The two kinds of row that the ledger adds by itself: notes and successors.
 
-A *note* moves no money. It gives a change to an account, or a transaction, a position in the total order of rows. A
-note has the flag NOTE, the amount 0, and the account that it concerns as both debit and credit. It is in no account's
-history and matches no query for transfers. Its code is its kind, and its reference has its details as JSON.
+A *note* records a change to an account, or a completed transaction, so that this event has a place in the order of
+rows. A note moves no money: it has the flag NOTE, the amount 0, and one account as both debit and credit. It is in no
+account's history and matches no query for transfers. Its code is its kind, and its reference has its details as JSON.
 
 1. The note of a transaction follows the legs and has the transaction's id, timestamp and metadata. Its link is the row
    of the first leg, and its account is that leg's debit account.
-2. Any other note has no id and takes the timestamp of the previous row, with its real time in the details. With a later
-   timestamp, the older transfers of another ledger could not be imported after a freeze.
+2. Any other note has no id. It takes the timestamp of the previous row, and keeps its real time in the details. An
+   imported transfer must be later than every row, so a note with the current time would block importing older ones.
 
-A *successor* lets a hold be changed although a row is immutable and ends only once. Successors exist since command
-version 5.
+A *successor* is a new row for a hold that was changed, which is needed because rows are immutable. Successors exist
+since command version 5.
 
-1. An ADJUST, and a post with KEEP_REST that leaves something, end the hold's row as a void or a post does. The next row
-   is its successor: a hold of the rest, with the same caller, code, reference and metadata. So a reader that knows only
+1. An ADJUST ends the hold's row like a void, and a partial capture with KEEP_REST ends it like a post. The next row is
+   the successor: a hold of the rest, with the same caller, code, reference and metadata. So a reader that knows only
    holds, posts and voids still gets every balance right.
 2. The successors of the hold `ID` are `ID 1`, `ID 2`, and so on. No request can use an id with a space.
-3. A request names `ID`, and affects the newest of these rows, which has all that the rules need of the earlier ones.
+3. A request names `ID`, and affects the newest of these rows. The rules never need to read the earlier ones.
 """
 
 from collections.abc import Iterable
@@ -46,11 +46,11 @@ class NoteKind(IntEnum):
 class NoteDetails(Struct, frozen=True, omit_defaults=True):
     """The details of a note row, which are stored as JSON in the row's reference."""
 
-    # When an account was changed, in nanoseconds since the epoch.
+    # The time at which the account was changed, in nanoseconds since the epoch.
     time: int = 0
     # The account's new limit, in an OVERDRAFT_LIMIT note.
     overdraft_limit: int = 0
-    # Only the note of a transaction has `conditions` and `reverses`.
+    # The note of a transaction stores its balance conditions, and the id of the transaction that it reverses, if any.
     conditions: tuple[Condition, ...] = ()
     reverses: str = ""
 
@@ -76,17 +76,23 @@ def is_successor(flags: int) -> bool:
 
 
 def has_successor(flags: int, amount: int, reserved: int) -> bool:
-    """Return whether the next row continues the hold that this row ends. `reserved` is what the hold reserved."""
+    """Return whether a row with these flags and amount is followed by a row that reserves the rest of its hold.
+
+    `reserved` is the amount that the hold had reserved.
+    """
     return bool(flags & ADJUST or (flags & KEEP_REST and flags & POST and amount < reserved))
 
 
 def successors_max(events: Iterable[Transfer]) -> int:
-    """Return how many extra rows these transfers may add to continue holds. Each counts towards the request limit."""
+    """Return the most extra rows that these transfers can add to reserve the rest of a changed hold.
+
+    Each such row counts towards a request's limit on events.
+    """
     return len([event for event in events if event.flags & CONTINUING])
 
 
 def hold_id(row_id: str) -> str:
-    """Return the id by which requests name a hold, given the id of any of its rows: "ID 2" gives "ID"."""
+    """Return a hold's id, given the id of any of its rows. The hold "ID" has the rows "ID", "ID 1", "ID 2", ..."""
     return row_id.partition(" ")[0]
 
 

@@ -12,19 +12,19 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, StructMeta
 
-# These are the newest command version, and the oldest that this release can write for nodes that know no newer one. A
-# version's behaviour is fixed permanently, so changing a rule takes a new version (see rules/transfers.py).
+# This release can write commands of any version in this range. It uses an older one while some node needs it. The
+# behaviour of a version never changes, so changing a rule takes a new version (see rules/transfers.py).
 COMMAND_VERSION: Final = 6
 COMMAND_VERSION_MIN: Final = 1
-# This command version added callers, metadata, transactions, notes and the recorded reasons of refusals.
+# This command version added caller names, metadata, transactions, note rows, and stored reasons for refusals.
 CALLERS_VERSION: Final = 4
 # This command version added replicated settings.
 SETTINGS_VERSION: Final = 5
 # This command version added value dates and the flags FORCED, KEEP_REST, ADJUST and TAKE_REST.
 CARDS_VERSION: Final = 5
-# From this command version on, a refund that was reversed can be made again. rules/transfers.py has the details.
+# From this command version on, reversing a refund makes its amount refundable again (rules/transfers.py).
 NET_REFUNDS_VERSION: Final = 6
-# From this command version on, every leader refuses back-dated transfers from a token that lacks that right.
+# From this command version on, a token can lack the "backdate" right, and every leader enforces that.
 BACKDATE_RIGHT_VERSION: Final = 6
 # From this command version on, each row of the audit log says in a structured form what it changed (audit.py).
 AUDIT_SUBJECTS_VERSION: Final = 6
@@ -50,17 +50,18 @@ SETTINGS_OF_KIND_MAX: Final = 4096
 LOCAL_CALLER: Final = "(local)"
 # The audit log is stored as transfers of this account (rules/admin_actions.py).
 AUDIT_ACCOUNT: Final = "raftpay acts"
-# The settings whose keys begin with this hold the decimals of custom units (money/units.py).
+# The key prefix of the settings that store the decimal places of custom currencies (money/units.py).
 UNIT_SETTINGS: Final = "unit/"
 
 # The decoder rejects a negative value in fields of this type, so the rules need no result for that case.
 Unsigned = Annotated[int, Meta(ge=0)]
-# These rights can be withheld from a payer's token. "capture" is ending holds in its favour, and "metadata" is changing
-# its accounts' metadata; both apply to a payer that is limited to a prefix. "backdate" applies to any payer, and is
-# sending value dates and imports, which change the figures of past days.
+# The rights that can be withheld from a payer's token. The first two concern only payers limited to an account prefix.
+# - "capture": ending holds that are in the payer's favour.
+# - "metadata": changing the metadata of the payer's accounts.
+# - "backdate": sending value dates and imports, which change the figures of past days.
 Right = Literal["capture", "metadata", "backdate"]
-# No role includes these rights, so they must be granted explicitly. "force" lets a payer without a prefix send FORCED
-# transfers, and "relay" lets a reader store a relay's position.
+# No role includes these rights, so they must be granted explicitly. "force" lets a payer send FORCED transfers, unless
+# it is limited to an account prefix. "relay" lets a reader store a relay's position in the change feed.
 ExtraRight = Literal["force", "relay"]
 
 
@@ -121,11 +122,11 @@ _LIMIT_POSITION: Final = 5
 class _AccountMeta(StructMeta):
     """Warns when an Account is created with an explicit overdraft_limit of 0 that has no effect.
 
-    Only the constructor call can tell an explicit 0 from the default, hence the metaclass. A positional 0 followed by
-    further arguments is taken as a placeholder. Decoding bypasses this check.
+    This is a metaclass because only the constructor call can tell an explicit 0 from the default. There is no warning
+    for a positional 0 that further arguments follow, nor when an Account is decoded.
     """
 
-    def __call__(cls, *args: object, **fields: object) -> Any:  # The result is an instance of cls.
+    def __call__(cls, *args: object, **fields: object) -> Any:
         account = super().__call__(*args, **fields)
         is_given = "overdraft_limit" in fields or len(args) == _LIMIT_POSITION + 1
         if (
@@ -178,8 +179,8 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     timeout_s: with PENDING, the seconds until the hold expires, where 0 means never. With ADJUST, 0 keeps the deadline.
     timestamp: 0, or with IMPORTED the transfer's original time in nanoseconds since the epoch.
     metadata: has the same limits as an account's. A post, void or reversal without metadata inherits its target's.
-    value_date: the day on which the transfer counts, if that is not the day of booking. It may not be in the future or
-    in a closed period. For a reversal, it may not be before the day on which the target counts.
+    value_date: the day on which the transfer counts, if that is not the day of booking. It must not be in the future or
+    in a closed period. A reversal must not count on an earlier day than its target.
     """
 
     id: str
@@ -200,7 +201,7 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
 class Condition(Struct, frozen=True, array_like=True, gc=False):
     """Bounds that an account's balance must meet after the legs of a transaction, in minor units. Give at least one.
 
-    with_holds: if True, the bounds must also be met whether the account's open holds are posted or released.
+    with_holds: if True, the balance must stay within the bounds whichever of the account's open holds are posted later.
     """
 
     account_id: str
@@ -213,8 +214,8 @@ class Transaction(Struct, frozen=True, array_like=True):
     """A request to make several transfers atomically, in any currencies.
 
     id: has the same form as a transfer id. Transfers, legs and transactions share one namespace of ids.
-    legs: 1-256 transfers, which are applied in order. They may not be LINKED or IMPORTED, and must all have the same
-    value_date. Legs with an empty id are named `ID/0`, `ID/1`, ... by their index, which must fit into 64 characters.
+    legs: 1-256 transfers, which are applied in order. They must not be LINKED or IMPORTED, and must all have the same
+    value_date. Legs with an empty id get the ids `ID/0`, `ID/1`, ..., which must fit into 64 characters.
     conditions: up to 16 bounds on balances.
     metadata: every leg gets these pairs too, unless the leg has the same key itself.
     reverses: instead of legs, the id of a transaction to undo, from its last leg to its first.
@@ -228,7 +229,7 @@ class Transaction(Struct, frozen=True, array_like=True):
 
     @property
     def weight(self) -> int:
-        """Return how many events this counts towards a request's limit of 8,190. A reversal counts as 256 legs."""
+        """Return how much of a request's limit of 8,190 events this uses: one per leg, or 256 for a reversal."""
         return len(self.legs) or LEGS_MAX
 
 
@@ -246,8 +247,7 @@ class OperatorAction(IntEnum):
 
 
 class CreateAccounts(Struct, frozen=True, array_like=True, tag=1):
-    """A request to open accounts. In every request, `by` is the caller's name, which the leader adds since
-    version 4."""
+    """A request to open accounts. `by` is the caller's name, which the leader adds from command version 4 on."""
 
     events: list[Account]
     by: str = ""
@@ -274,7 +274,7 @@ class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
 
 
 class Operate(Struct, frozen=True, array_like=True, tag=3):
-    """A request to freeze or unfreeze an account or set its limit. Only the last uses `overdraft_limit`."""
+    """A request to freeze or unfreeze an account, or to set its overdraft limit to `overdraft_limit`."""
 
     action: OperatorAction
     account_id: str
@@ -285,11 +285,11 @@ class Operate(Struct, frozen=True, array_like=True, tag=3):
 class Access(Struct, frozen=True, array_like=True, tag=5):
     """An entry of the access list, which says what a named caller may do. It is replicated so that all nodes agree.
 
-    role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since version
-    5, each withheld right follows after " -", as in "payer -capture", and then each extra right after " +".
+    role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since command
+    version 5, the role may be followed by withheld rights and then by extra rights, as in "payer -backdate +force".
     token: the SHA-256 of the caller's token, or empty once access is revoked.
-    accounts: the prefix of the account ids that the caller is limited to, or "" for all accounts. Since version 4 it is
-    kept after a revocation, because it decides who may end that caller's holds.
+    accounts: the prefix of the account ids that the caller is limited to, or "" for all accounts. Since command version
+    4 the prefix is kept after a revocation, because it decides who may end that caller's holds.
     """
 
     name: str
@@ -342,7 +342,10 @@ class AuditEvent(Struct, frozen=True, array_like=True, tag=4):
 
 
 class SpendId(Struct, frozen=True, array_like=True, tag=10):
-    """A replay step that restores the refusal of a transfer id. `result` and `place` are as in Refusal."""
+    """Part of a replay after data loss: marks a transfer id as refused again, so that it can never succeed.
+
+    `result` is the number of the original CreateTransferResult. `place` is the failed leg or condition, from 1, or 0.
+    """
 
     id: str
     result: Unsigned
@@ -351,12 +354,13 @@ class SpendId(Struct, frozen=True, array_like=True, tag=10):
 
 
 class Step(Struct, frozen=True, array_like=True):
-    """One lost operation that a replay applies again, atomically.
+    """One operation that was lost in a recovery, and that a replay applies again atomically.
 
-    request: one chain, transaction or change, in the name of its original caller. An UpdateAccount holds the account's
+    request: one linked chain, transaction or change, with its original caller. An UpdateAccount carries the account's
     complete metadata.
-    time: when an account change or an admin action originally happened.
-    expired: the ids of the step's holds whose time has run out, or of their last changes. These holds expire at once.
+    time: the original time of an account change or an admin action.
+    expired: the ids of those transfers in this step that were the last to place or change a hold before it expired. The
+    replay expires those holds at once.
     day: the number of the day on which the step's transfers were originally booked, or 0.
     """
 
@@ -373,7 +377,7 @@ class Step(Struct, frozen=True, array_like=True):
 
     @property
     def weight(self) -> int:
-        """Return how many timestamps the step uses: one for each account or transfer, and at least one."""
+        """Return the number of events in this step: one per account or transfer, and at least one."""
         return len(self.request.events if isinstance(self.request, CreateAccounts) else self.transfers) or 1
 
 
@@ -408,9 +412,9 @@ class Command(Struct, frozen=True, array_like=True):
     """The content of one log entry: the requests that the ledger is to execute, and their time.
 
     time: the leader's time in nanoseconds since the epoch. It is later than every earlier time in the log.
-    requests: these are executed in order. Event i, counted over all requests, gets time + i; an admin action or a
-    transaction counts as one event. Linked chains and the all-or-none rule of IMPORTED end with their request. A
-    command without requests only expires the holds that are due.
+    requests: these are executed in order. Event i, counted over all requests, gets the timestamp time + i. An admin
+    action or a transaction counts as one event. A linked chain cannot span two requests, and each request is separately
+    either all IMPORTED or not at all. A command without requests only expires the holds that are due.
     """
 
     time: Unsigned

@@ -12,7 +12,7 @@ from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 
-# An index key is a metadata pair, or ("", reference) for a reference. Metadata cannot have an empty key.
+# An index key is a metadata (key, value) pair, or ("", reference). The two cannot clash, as no metadata key is empty.
 Key = tuple[str, str]
 
 _ACCOUNTS_PER_SLICE: Final = 256
@@ -29,9 +29,9 @@ class AccountIndex:
         self._metadata: list[str] = []
 
     def rows(self, keys: Sequence[Key]) -> Slices[Sequence[int]]:
-        """Update the index, then return the numbers of the accounts that have the rarest of these keys, ascending.
+        """Update the index, and return the ascending account numbers of the key that has the fewest accounts.
 
-        The result is valid only until the calling generator yields again.
+        The result is the index's own list, so it is valid only until the calling generator yields again.
         """
         done = 0
         while self._try_add():

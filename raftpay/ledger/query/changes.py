@@ -4,9 +4,10 @@ opening inserted at the position where it happened.
 Events are built on demand from the same rows that queries read, so they add no cost to a payment. Transfer events are
 built column by column; notes, audit events and expiries are then filled in one by one.
 
-Accounts from before command version 4 have no recorded position. Such an account comes before the first row that proves
-that it existed: a row that names it or a later account, or a row with a later timestamp if the account was not
-imported. No later command can change that position. Accounts that no row proves come where version 4 begins.
+Before command version 4, the ledger did not record where among the rows an account was opened. The opening of such an
+account is placed before the first row that proves that the account existed. That is a row that names this or a later
+account or, unless the account was imported, a row with a later timestamp. If there is no such row, the opening is
+placed where version 4 begins. No later command can change that place.
 """
 
 from bisect import bisect_left, bisect_right
@@ -31,7 +32,8 @@ from raftpay.ledger.system_rows import NoteKind, has_successor, note_details
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX, AccountFlag, TransferFlag
 
-# These limits bound the work between two yields and for one page, even if the reader may see few of the events.
+# These limits bound the events read between two yields, the events read for one page, and the events that a page
+# returns. The first two also count events that are hidden from the reader.
 EVENTS_PER_SLICE: Final = 500
 EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
@@ -40,8 +42,8 @@ _PACKED_ROWS_MIN: Final = 4
 
 _AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in LedgerRow.__struct_fields__]
 _OPTIONAL: Final = ("value_date", "hold_total")
-# A chain of linked transfers with more characters of metadata than this is read by one page at a time. Posts and
-# reversals inherit metadata, so a chain can have eight times as much as a request.
+# If a chain of linked transfers has more characters of metadata than this, only one page at a time may read it. A chain
+# can have eight times as much metadata as a request, because posts and reversals inherit their targets' metadata.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -74,7 +76,7 @@ class _Chains(NamedTuple):
 
     first: int
     columns: BalancedColumns
-    # The row number after each complete chain.
+    # For each complete chain, the row number that follows its last row.
     ends: list[int]
     # Whether the reader may see each row. This is filled only for a reader that is limited to an account prefix.
     are_shown: list[bool]
@@ -93,7 +95,8 @@ class ChangeFeed:
     def __init__(self, tables: LedgerTables, history: RowHistory, queries: Queries) -> None:
         self._tables, self._history, self._queries = tables, history, queries
         self.start = LedgerPosition(tables.transfers.first_number, 0)
-        # The pages that are reading a very long chain. Only the first may proceed, because each can take 200 MB.
+        # The queue of pages that are reading a linked chain with very much metadata. Only the first page may continue,
+        # because each can take 200 MB.
         self._long: dict[_Page, None] = {}
 
     @property
@@ -107,17 +110,21 @@ class ChangeFeed:
 
     @property
     def end(self) -> LedgerPosition | None:
-        """Return the position after the last event.
+        """Return the position after the last event, or None if the order of the events is not final yet.
 
-        Returns None before command version 4, when accounts may not have a position among the events yet.
+        The order of account openings among the rows becomes final with the first command of version 4.
         """
         return self.extent if self._v4_start is not None or not self._tables.accounts else None
 
     def before(self, time: int) -> Slices[LedgerPosition]:
-        """Return a position shortly before the events at `time`, or the start if that is before command version 4."""
+        """Return a position shortly before the first event at or after `time`.
+
+        If that event precedes the first command of version 4, return the start of the feed.
+        """
         row, _ = yield from self._history.rows_between(time, TIME_MAX)
         if row > self.start.row:
-            # Notes and audit events take the timestamp of the previous row, so their real time may be later.
+            # Go back to the previous timestamp. Account changes and audit events are stored with the timestamp of the
+            # row before them, so they may really have happened at or after `time`.
             (last,) = yield from self._history.balanced_rows(row - 1, row)
             row, _ = yield from self._history.rows_between(last.ledger_row.timestamp, TIME_MAX)
         if self._v4_start is None or row <= self._v4_start.row:
@@ -133,10 +140,10 @@ class ChangeFeed:
     def page(
         self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
     ) -> Slices[ChangePage]:
-        """Return a page of events from position `at` on. A page never crosses a data loss.
+        """Return a page of events from position `at` on. A page ends where the ledger has had a data loss.
 
-        `prefix` limits the events to accounts whose ids start with it. `since` skips events until the first one at or
-        after that time; until that event is found, the page's cursor carries `since` as a suffix.
+        `prefix` limits the events to accounts whose ids start with it. `since` skips all events before the first one at
+        or after that time. Until that event is found, the page's cursor ends in "@" and `since`.
         """
         return (yield from self.packed_page(at, limit=limit, lineages=lineages, prefix=prefix, since=since)).unpacked()
 
@@ -156,7 +163,10 @@ class ChangeFeed:
         )
 
     def _fill(self, page: "_Page", end: LedgerPosition | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
-        """Add events to the page until it is full. Return 0 if an event at or after `since` was found, else `since`."""
+        """Add events to the page until it is full, skipping those before the first event at or after the time `since`.
+
+        Returns the `since` for the next page, which is 0 once that event has been found.
+        """
         at = page.at
         chains: _Chains | None = None
         limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
@@ -165,7 +175,8 @@ class ChangeFeed:
                 break
             capacity = min(limit - page.count, last - sum(page.at))
             if chains is None and page.at.row < self.extent.row:
-                # Rows with a lot of metadata fill a page quickly, so read few rows at first to avoid wasted work.
+                # Read only a few rows at first, or if the page has much metadata. Such a page fills up quickly, and
+                # further rows would be read in vain.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
                 chains = yield from self._chains(page, count if prefix or since else min(count, capacity), prefix)
             elif chains is None or self._is_account_next(page.at, chains):
@@ -182,8 +193,7 @@ class ChangeFeed:
         return since
 
     def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
-        """Read about `count` rows from the page's position, and more if needed to complete at least one linked
-        chain."""
+        """Read about `count` rows from the page's position, or more if the first linked chain is longer."""
         first, size = page.at.row, 0
         chains = _Chains(first, BalancedColumns(), [], [])
         while not chains.ends:
@@ -210,7 +220,7 @@ class ChangeFeed:
         return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
 
     def _next_account_row(self, at: LedgerPosition) -> int:
-        """Return a row number up to which the feed has no further account opening."""
+        """Return a row number such that no account is opened between position `at` and that row."""
         accounts, v4_start = self._tables.accounts, self._v4_start
         if at.account == len(accounts):
             return self.extent.row
@@ -257,13 +267,12 @@ def _links(rows: BalancedColumns) -> list[bool]:
 
 
 class _Page:
-    """A page of change events that is being filled."""
-
     def __init__(self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str) -> None:
         self._accounts, self._history, self._queries = changes._tables.accounts, changes._history, changes._queries
         self._first_row, self._lineage, self._prefix = changes.start.row, lineage, prefix
         self._changes = changes
-        # `at` is the position after the last event, visible or not. `size` counts the characters of metadata.
+        # `at` is the position after the last event that was read, even if it was hidden from the reader. `size` counts
+        # the characters of metadata in the page.
         self.at, self.size = at, 0
         self.items: list[Change] = []
         self.columns: list[TransferColumns] = []
@@ -298,8 +307,8 @@ class _Page:
         """Return the row number before which to stop adding rows, given that `capacity` more events fit in the page."""
         start, columns = self.at.row - chains.first, chains.columns
         if since:
-            # Skip the complete chains that are before `since`, or else advance by one chain. Stop at notes and audit
-            # events, because their real time may be later than their row's timestamp.
+            # Find the last chain that ends before the time `since`. Stop at account changes and audit events, because
+            # their real time may be later than the timestamp of their row.
             audit_row, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
             times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
             while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != audit_row:
@@ -317,7 +326,10 @@ class _Page:
         return self.at.row + min(capacity, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
 
     def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
-        """Add the events of the rows before `last`, which must end a chain. `packs` allows encoding them as columns."""
+        """Add the events of all rows up to `last`, which must be the end of a linked chain.
+
+        If `packs` is True, transfers may be added in the column format instead of as Change objects.
+        """
         count, before = len(self.items), self._sequence - self.at.row + 1
         while self.at.row < last:
             stop = min(last, self.at.row + EVENTS_PER_SLICE)
@@ -363,7 +375,7 @@ class _Page:
                 events.append(self._audit_change(row, move) if row.debit == audit_row else move)
             elif not row.id:
                 events.append(self._account_change(row, move))
-            # The transaction's first legs are not among these rows, so they must be read again.
+            # This transaction began before the rows at hand, so read its legs again.
             elif row.link < self.at.row:
                 legs = yield from self._history.balanced_rows(row.link, row.row)
                 records = [
@@ -377,7 +389,7 @@ class _Page:
         return [event for event in events if event is not None]
 
     def _end_chain(self) -> None:
-        """Mark the page's last event as unlinked, so that a reader does not wait for a linked event it may not see."""
+        """Clear `is_linked` on the page's last event, because the rest of its chain may be hidden from the reader."""
         if self.items and self.items[-1].is_linked:
             self.items[-1] = replace(self.items[-1], is_linked=False)
 
@@ -458,7 +470,8 @@ class _Page:
     def _audit_change(self, row: LedgerRow, move: Change) -> Change | None:
         audit = AuditRecord.of(row.id, row.reference)
         change = Change(move.sequence, move.cursor, "admin.acted", audit.time, audit.by, act=audit.what)
-        # Since command version 4, a separate note row reports the change to the account, so it is not repeated here.
+        # Before command version 4, this audit row is the only record of an account change, so it is reported as that
+        # change. Since then, the change has a row of its own.
         v4_start = self._changes._v4_start
         action = try_account_action(audit.what) if v4_start is None or row.row < v4_start.row else None
         if action is None:

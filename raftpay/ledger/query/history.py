@@ -41,11 +41,10 @@ _ROWS_PER_SLICE: Final = 256
 
 
 class RefundReader:
-    """Computes how much of an old transfer's refunds has been reversed, by reading the transfer's reversals.
+    """Computes how much of a transfer's refunds was itself reversed, for transfers that have left memory.
 
-    tables/reversed_amounts.py knows that amount for rows in memory; this class is for rows that have left memory. It
-    reads the ledger as it was when the reader was created. The work grows with the number of reversals of the one
-    transfer, so callers cache the result.
+    The result describes the ledger as it was when this reader was created. The work grows with the number of the
+    transfer's reversals, so callers cache the result. tables/reversed_amounts.py covers the transfers in memory.
     """
 
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
@@ -84,7 +83,7 @@ class RefundReader:
         return found
 
 
-# A query holds at most this many rows at once, because each row may have 8 KiB of metadata.
+# A query reads at most this many rows at once. That bounds its memory, as each row may have 8 KiB of metadata.
 ROWS_PER_SLICE: Final = 256
 
 _id_of: Final = attrgetter("id")
@@ -151,9 +150,9 @@ class RowHistory:
     ) -> Slices[None]:
         """Load the rows on disk that the next command refers to, and discard those loaded for the previous command.
 
-        No command may be applied while this generator is suspended. `refunded_ids` are the transfers that the command
-        reverses; one that is in memory and is not itself a reversal may be omitted. `reversed_ids` are the transactions
-        that it reverses, whose legs are loaded too.
+        `ids` are all ids that the command names. `refunded_ids` are the transfers that it reverses; the caller may omit
+        those that are in memory and are not reversals themselves. `reversed_ids` are the transactions that it reverses,
+        whose legs are loaded too. No command may be applied while this generator is suspended.
         """
         tables, transfers = self._tables, self._tables.transfers
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
@@ -189,9 +188,9 @@ class RowHistory:
             transfers.prefetched_newest.update((yield from self.last_successors(named)))
 
     def _prefetch_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
-        """Load the chain of targets behind each transfer that is being reversed, as RowStore.ancestors needs it.
+        """For each transfer that the command reverses, load the transfer that it reversed itself, and so on back.
 
-        Returns the numbers of the rows on disk whose net refund the command may change.
+        Returns the numbers of those rows on disk whose net refunded amount the command may change.
         """
         transfers, old = self._tables.transfers, list[int]()
         level = list(filter(None, map(transfers.find, dict.fromkeys(refunded_ids))))
@@ -219,7 +218,7 @@ class RowHistory:
         self._prefetched = {}
 
     def _prefetch_outcomes(self, rows: Sequence[LedgerRow]) -> Slices[None]:
-        """Load from disk how each of these holds ended, and how much of each other transfer has been refunded."""
+        """Load from disk how each hold among these rows ended, and how much of each other row was refunded."""
         tables, holds = self._tables, [row for row in rows if row.flags & PENDING]
         tables.pendings.prefetched.update(
             zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True)
@@ -229,13 +228,16 @@ class RowHistory:
             tables.transfers.reversed_amounts.prefetched[row] = reversals.amount
 
     def statuses(self, holds: Sequence[LedgerRow]) -> Slices[list[int]]:
-        """Return the status of each hold, as of the generator's first step."""
+        """Return the status that each hold had when this generator started."""
         known = [(hold.row, self._tables.pendings.try_status(hold.link)) for hold in holds]
         endings = yield from self.endings({row for row, status in known if status is None})
         return [status_after(endings[row].flags) if status is None else status for row, status in known]
 
     def endings(self, rows: set[int]) -> Slices[dict[int, TargetTotals]]:
-        """Return the flags and amount of the post, void or expiry that ended each hold. All of them must have ended."""
+        """For each hold in `rows`, return the flags and amount of the post, void or expiry that ended it.
+
+        Every one of these holds must have ended.
+        """
         blocks = self._tables.transfers.blocks[:]
         old = sorted(row for row in rows if row < blocks[0].first)
         found = dict((yield from self.targeting(old))) if old else {}
@@ -254,15 +256,16 @@ class RowHistory:
         return found
 
     def last_successors(self, rows: Iterable[LedgerRow]) -> Slices[dict[str, LedgerRow]]:
-        """Find the newest row of each adjusted or partly captured hold, if that row is only on disk.
+        """Return the newest row of each adjusted or partly captured hold among `rows`, if that row is only on disk.
 
-        The result maps the hold's id to that successor row, without metadata. Such a hold has always ended. Successors
-        are numbered without gaps, so a binary search finds the last one.
+        The result is keyed by hold id, and its rows have no metadata. All these holds have ended, because open holds
+        stay in memory. A hold's later rows are numbered without gaps, so a binary search finds the last one.
         """
         tables, transfers, found = self._tables, self._tables.transfers, dict[str, LedgerRow]()
         old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
         ended = (row.id for row in old if not is_successor(row.flags) and not tables.pendings.is_open(row.link))
-        # For each hold, track the highest successor number known to exist and the lowest known not to (0 at first).
+        # For each hold, track the binary search's bounds: the highest row suffix that exists, and the lowest that does
+        # not. An upper bound of 0 means that it is not known yet.
         bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if tables.uses_cards else {}
         while bounds:
             some = islice(bounds.items(), ROWS_PER_SLICE)
@@ -281,19 +284,19 @@ class RowHistory:
         return found
 
     def lookup(self, ids: Sequence[str]) -> Slices[list[LedgerRow | None]]:
-        """Return the row with each id, or None for an unknown id, as of the generator's last step."""
+        """Return the row with each id, or None for an id that is unknown when this generator finishes."""
         transfers = self._tables.transfers
         older: dict[str, LedgerRow | FailedId] = {}
         losses = 0
         while losses < transfers.dropped_blocks + transfers.retained.shrinks:
-            # Rows that leave memory while the disk is being read are searched for in the next round.
+            # More rows may leave memory while the disk is being read. If any do, the loop searches again.
             losses = transfers.dropped_blocks + transfers.retained.shrinks
             older |= yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in older])
         sealed = {id_: ledger_row for id_, ledger_row in older.items() if isinstance(ledger_row, LedgerRow)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
     def visit(self, ids: Sequence[str], take: Callable[[LedgerRow], None]) -> Slices[None]:
-        """Call `take` once with the row of each id that exists. Unlike `lookup`, this holds few rows at a time."""
+        """Call `take` once with the row of each id that exists. This needs less memory than `lookup`."""
         missing = list(dict.fromkeys(ids))
         if len(missing) > ROWS_PER_SLICE:
             asked, missing = missing, []
@@ -302,16 +305,17 @@ class RowHistory:
                 for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
                     missing.append(id_) if row is None else take(row)
                 yield
-        # Rows never change, so only the ids that were not found must be looked up again at a single instant.
+        # Look up the missing ids together, so that the whole result is true at one instant. Rows that were already
+        # found need no second lookup, because rows never change.
         for row in filter(None, (yield from self.lookup(missing))):
             take(row)
 
     def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
-        """Return the recorded refusal of each transfer id, or None if no refusal has used up the id."""
+        """Return the recorded refusal of each transfer id, or None if the id has none."""
         tables, found = self._tables, dict[str, Refusal]()
         dropped = -1
         while dropped < tables.transfers.dropped_blocks:
-            # Blocks that leave memory while the disk is being read are searched in the next round.
+            # More blocks may leave memory while the disk is being read. If any do, the loop searches again.
             dropped = tables.transfers.dropped_blocks
             found.update((id_, tables.failed_ids[id_]) for id_ in ids if id_ in tables.failed_ids)
             older = yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in found])
@@ -325,7 +329,8 @@ class RowHistory:
 
     def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         tables, transfers = self._tables, self._tables.transfers
-        # Prefetched ids do not count as being in memory, because the next command may discard them during this read.
+        # Read from disk the ids that are not in memory. Include prefetched ids, because the next command may discard
+        # them during this read.
         known = (transfers.rows, tables.failed_ids)
         unknown = [
             id_
@@ -343,9 +348,9 @@ class RowHistory:
     # Queries by row number.
 
     def targeting(self, rows: Sequence[int], *, end: int = 0) -> Slices[Mapping[int, TargetTotals]]:
-        """Return for each row the totals of the rows on disk that post, void, expire or reverse it.
+        """For each row, return the totals of the rows on disk that post, void, expire or reverse it.
 
-        Only rows that have left memory count or, if `end` is given, only rows before that row number.
+        Only rows with a number below `end` are counted. By default, `end` is the first row that is still in memory.
         """
         return self._sealed.targeting(rows, end=end or self._tables.transfers.blocks[0].first)
 
@@ -378,7 +383,7 @@ class RowHistory:
         return found
 
     def read_ahead(self, query: RowQuery) -> Slices[None]:
-        """Warm the caches for an indexed query on disk. Storage errors are ignored, as the real query raises them."""
+        """Warm the caches for an indexed query on disk. Ignore storage errors, which the real query will report."""
         with suppress(StorageError):
             yield from self._sealed.rows(query, self._tables.accounts.currencies)
 
@@ -396,9 +401,9 @@ class RowHistory:
         return found
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[RowQuery, bool]]:
-        """Split the query into a part on disk and a part in memory, in result order.
+        """Yield (part, is_on_disk) pairs that split the query's row range between disk and memory, in result order.
 
-        Yields each part, and whether it is on disk. More rows may move to disk before the next part is requested.
+        Each part is computed only when it is requested, because more rows may have moved to disk in the meantime.
         """
         first, last = query.first, query.last
         while first < last:

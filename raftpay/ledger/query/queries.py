@@ -50,13 +50,13 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import trial_balance
 from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX
 
-# One page may scan this many rows and return this many transfers. Each limit is a few milliseconds of work.
+# One page scans at most this many rows, and returns at most this many transfers. Either takes a few milliseconds.
 ROWS_PER_PAGE_MAX: Final = 16_384
 TRANSFERS_PER_PAGE_MAX: Final = 2048
 # Pages of one account have lower limits, because its rows may be far apart and must then be read one by one.
 ACCOUNT_ROWS_PER_PAGE_MAX: Final = 1024
 ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
-# A page ends once it holds this many characters of metadata.
+# A page ends once its items have this many characters of metadata in total.
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
@@ -64,7 +64,6 @@ _ACCOUNTS, _TRANSFERS, _HISTORY, _HOLDS = "a", "t", "h", "p"
 
 
 def check_limit(limit: int) -> None:
-    """Raise ValueError unless the page limit is between 1 and QUERY_LIMIT_MAX."""
     if not 1 <= limit <= QUERY_LIMIT_MAX:
         raise ValueError(f"limit: found {limit}, expected 1 to {QUERY_LIMIT_MAX}; use the page's cursor to get more")
 
@@ -107,12 +106,12 @@ def _page_of(span: tuple[int, int], size: int, *, newest_first: bool) -> tuple[t
 
 
 def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple[RowQuery, int | None]:
-    """Translate a TransferQuery into the RowQuery for one page.
+    """Return the RowQuery for one page of a TransferQuery, and the first row that this RowQuery leaves unscanned.
 
-    Also returns the row at which the next page starts if this one does not reach its limit, or None.
+    That row is None if the RowQuery covers all of `span`.
     """
     if query.reference or query.metadata:
-        # Search the index by a single key, so that the work is bounded however few rows match the other filters.
+        # Pass only one key to the index. With all filters, it might scan any number of rows to fill one page.
         pair = None if query.reference else next(iter((query.metadata or {}).items()))
         reference = query.reference or None
         return RowQuery(*span, limit, newest_first=query.newest_first, reference=reference, metadata=pair), None
@@ -131,7 +130,7 @@ def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple
 
 
 def _has_second_key(query: TransferQuery) -> bool:
-    """Return whether the query uses an index and also has other filters, which the indexed rows may not match."""
+    """Return whether the query looks up one key in an index, and also has other filters to check afterwards."""
     others = (query.reference is not None) + len(query.metadata or ()) - 1
     return bool(query.reference or query.metadata) and bool(
         others or query.code is not None or query.currency is not None
@@ -150,7 +149,7 @@ def is_shown(account_id: str, prefix: str) -> bool:
 class Queries:
     """Runs the ledger's queries. Slow queries are generators, so that the node can apply commands in between.
 
-    A `prefix` parameter restricts the result to what a caller may see who is limited to that account prefix.
+    A `prefix` parameter is the account id prefix that the caller's token is limited to. Other accounts are hidden.
     """
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
@@ -165,7 +164,6 @@ class Queries:
         return [None if row is None else accounts.record(row) for row in rows]
 
     def currency_of(self, account_id: str) -> str:
-        """Return the currency of an account, which must exist."""
         accounts = self._tables.accounts
         return accounts.currencies[accounts.rows[account_id]]
 
@@ -185,7 +183,7 @@ class Queries:
 
         def take(row: LedgerRow) -> None:
             bare = replace(row, metadata="") if row.metadata else row
-            # Skip notes, because the id of a transaction finds the note row that describes the transaction.
+            # Skip NOTE rows, because such an id belongs to a transaction and not to a transfer.
             if row.flags != NOTE and (record := keep(self._lookup_record(row if with_metadata else bare))):
                 found[row.id] = record
                 rows.append(bare)
@@ -221,7 +219,10 @@ class Queries:
     def map_transactions(
         self, ids: Sequence[str], prefix: str, keep: Callable[[TransactionRecord], Answer]
     ) -> Slices[list[Answer | None]]:
-        """Look up transactions one at a time to bound memory, and return `keep(record)` for each. `keep` may raise."""
+        """Return `keep(record)` for the transaction with each id, or None if it is unknown or hidden by `prefix`.
+
+        Transactions are read one at a time to bound memory. `keep` may raise.
+        """
         found, spans = dict[str, Answer](), list[tuple[int, int]]()
         yield from self._history.visit(
             ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None
@@ -271,7 +272,7 @@ class Queries:
         return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
-        """Return those transfer ids that a refusal has used up."""
+        """Return those ids that were refused earlier and can never be used again."""
         refusals = yield from self._history.refusals(ids)
         return {id_ for id_, refusal in zip(ids, refusals, strict=True) if refusal is not None}
 
@@ -284,9 +285,9 @@ class Queries:
         return Page([_balance(row) for row in answer.rows], cursor)
 
     def account_reply(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[object]]:
-        """Return a page of an account's transfers or balances for a reply.
+        """Return a page of an account's transfers or balances, to be sent to a client.
 
-        The items may already be encoded as msgpack (see RowQuery.names), so the page can only be sent, not read.
+        Some items may already be encoded as msgpack (see RowQuery.names), so the caller must not inspect them.
         """
         answer, cursor = yield from self._account_rows(query, with_balances=with_balances, is_reply=True)
         items = list[object](answer.rows)
@@ -324,9 +325,10 @@ class Queries:
     def _search(
         self, row_query: RowQuery, query: TransferQuery, prefix: str
     ) -> Slices[tuple[list[LedgerRow], int | None]]:
-        """Return the matching rows for one page, and the last row examined if more may follow.
+        """Return the matching rows for one page, and the number of the last row examined (None if no more follow).
 
-        Rows that the caller may not see are counted separately, so that the cursor does not reveal that a few exist.
+        Rows that are hidden from the caller count towards a separate limit. Otherwise the place where a page ends would
+        reveal even a few hidden rows.
         """
         found, ids = list[LedgerRow](), self._tables.accounts.ids
         looked_at = hidden = size = last = 0
@@ -369,8 +371,8 @@ class Queries:
     def list_accounts(self, query: AccountsQuery, *, is_limited: bool = False) -> Slices[Page[AccountRecord]]:
         """Return a page of the accounts that match the query, in order of creation.
 
-        `is_limited` means that the caller may see only the query's prefix. The cursor of a search then reveals nothing
-        about other accounts.
+        `is_limited` means that the caller may see only accounts with the query's prefix. A search by reference or
+        metadata then returns only cursors that point at matching accounts, so that they reveal no others.
         """
         check_limit(query.limit)
         if query.status is not None and query.status not in get_args(AccountStatus):
@@ -436,7 +438,6 @@ class Queries:
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
     ) -> Slices[tuple[AccountRows, str]]:
-        """Return the rows for one page of an account's history, and the cursor of the next page."""
         check_limit(query.limit)
         if query.direction not in get_args(Direction):
             raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
@@ -477,22 +478,20 @@ class Queries:
         return transfers.first_number if row is None else row.ledger_row.row + 1
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
-        """Convert rows to TransferRecords, with the current status of each hold."""
         holds = [row for row in rows if row.flags & PENDING]
         statuses = iter((yield from self._history.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
     def _lookup_record(self, row: LedgerRow) -> TransferRecord:
-        """Build the record that TransferStatusReader.complete fills in.
+        """Build a record without its status, which TransferStatusReader.complete fills in later.
 
-        `refunded` starts at 0, so that the record of a transfer without refunds needs no further change.
+        `refunded` starts at 0 for a posted transfer, so that only the few refunded transfers need an update.
         """
         return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
 
     def record_of(self, ledger_row: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
         accounts = self._tables.accounts
         debit_account = accounts.ids[ledger_row.debit]
-        # Positional arguments are faster than keywords here.
         return SentRecord(
             ledger_row.id,
             debit_account,
@@ -518,7 +517,7 @@ class Queries:
 def transaction_of(
     note: LedgerRow, legs: Sequence[BalancedRow], records: Sequence[TransferRecord], prefix: str
 ) -> TransactionRecord | None:
-    """Build a transaction's record from its note row, its legs and the legs' `records`.
+    """Build a transaction's record from its NOTE row, the rows of its legs, and the `records` of those legs.
 
     Only the parts that touch accounts with `prefix` are included. Returns None if no leg touches such an account.
     """

@@ -1,7 +1,6 @@
-"""Queries on the rows in memory, with the same interface as the sealed history on disk. history.py combines the two.
-
-Rows in memory have no index for references or metadata. They fill at most a few segments, and each block's column is
-searched as one piece of memory. That is about as fast as an index lookup on disk, and adds no cost to a payment.
+"""Rows in memory have no index for references or metadata. They fill at most a few segments, and each block's column is
+Rows in memory have no index for references or metadata, so payments need not update one. A search scans each block's
+column as one piece of memory. Memory has at most a few segments, so that is about as fast as an index on disk.
 """
 
 from array import array
@@ -18,26 +17,25 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
 _NO_ROWS: Final = AccountRows((), 0, None)
-# Balances in the middle of an account's history are slow to compute, so each read caches its final balances for the
-# next read. These limits bound the number of cached reads, the accounts in each, and the distance in rows over which a
-# cached read is reused.
+# Past balances are slow to compute, so each read of a range of rows caches the balances at its end. These constants
+# limit how many such cache entries are kept, how many accounts each has, and over how many rows an entry is reused.
 _WALKS_MAX: Final = 4
 _WALK_ACCOUNTS_MAX: Final = 16_384
 _WALK_ROWS_MAX: Final = 2048
 
 
 class RecentHistory:
-    """Answers queries about the rows that are still read from memory. Its methods mirror those of SealedHistory."""
+    """Answers queries about the rows in memory. Its methods mirror those of SealedHistory, which reads the disk."""
 
     def __init__(self, tables: LedgerTables) -> None:
         self._tables = tables
-        # Each cached read is a row number, and the balances that some accounts had before that row.
+        # A cache of past balances. Each entry is a row number, and the balances of some accounts before that row.
         self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
 
     def end_before(self, time: int) -> int | None:
-        """Return the row number after the last row with a timestamp before `time`, or None if none is in memory.
+        """Return the row number that follows the last row with a timestamp before `time`.
 
-        The timestamps must ascend with the row numbers.
+        Returns None if no such row is in memory. The timestamps must ascend with the row numbers.
         """
         transfers = self._tables.transfers
         for block in reversed(transfers.blocks):
@@ -79,7 +77,10 @@ class RecentHistory:
         return found
 
     def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
-        """Return the balances that some accounts had before `row`, by moving the nearest cached read to that row."""
+        """Return the balances that some accounts had before `row`, computed from the nearest cached balances.
+
+        The result is empty if no cache entry is within `distance_max` rows.
+        """
         near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._tables.transfers.base]
         if not near or min(near)[0] > distance_max:
             return {}

@@ -1,8 +1,8 @@
 """Answers the two reporting queries of ledger/reports.py: statements by value date, and sums over account prefixes.
 
-A position in value date order is a day and a row number. Most rows have no value date and are already in that order, so
-only the others are indexed (`ValueKey`). They are indexed by day, for each account and for all accounts, and by spans
-of days, so that a search skips years without any.
+A statement by value date is ordered by (day, row number). Most rows have no value date and are already in that order,
+so only rows with a value date are indexed (`ValueKey`). The index has keys for single days, per account and for all
+accounts. It also has keys for spans of days, so that a search can skip years without any such row.
 
 A sum is computed in parts of bounded work, which the client adds up (client/reports.py). A node remembers nothing
 between parts, so any node can compute the next one. A sum for a past time subtracts the later rows from the current
@@ -33,20 +33,21 @@ Place = tuple[int, int]
 _END: Final[Place] = (1 << 32, 0)
 # One call of `dated_rows` searches the index for at most this many days or spans of days.
 _SEARCHES_MAX: Final = 256
-# A cursor holds four numbers: the ledger's row count at the first page, the next row in booking order, and the day and
-# row of the next back-dated transfer.
+# A statement's page cursor has four numbers: the ledger's row count when the first page was read, the next row in
+# booking order, and the day and row of the next back-dated transfer.
 _CURSOR: Final = re.compile("v" + "-".join(["([0-9]{1,18})"] * 4))
 
 
 def dated_rows(
     history: RowHistory, account: int, among: range, start: Place, last_day: int, *, limit: int
 ) -> Slices[tuple[list[LedgerRow], Place | None]]:
-    """Return up to `limit` rows that moved money and have an explicit value date up to `last_day`.
+    """Return up to `limit` rows that moved money on the account and have an explicit value date up to `last_day`.
 
-    Also returns the (day, row) from which to continue, or None if there are no more such rows.
+    The search begins at the (day, row) `start`, and covers only the row numbers in `among`. Also returns the (day, row)
+    from which to continue, or None at the end.
     """
     found, (day, row) = list[LedgerRow](), start
-    # These spans of days are known to contain a row with a value date.
+    # Remember the spans of days that contain a row with a value date, so that each span is probed only once.
     filled = set[ValueKey]()
     for _ in range(_SEARCHES_MAX):
         if day > min(last_day, DAY_MAX) or not among:
@@ -72,8 +73,9 @@ def value_page(
 ) -> Slices[tuple[list[LedgerRow], str]]:
     """Return a page of an account's rows in value date order, and the cursor of the next page.
 
-    The rows that were booked on the requested days are merged with those that were back-dated to them. Rows from number
-    `end` on are ignored; for a later page, `end_of_cursor` gives that number. Raises ValueError for an invalid cursor.
+    The page merges the rows that were booked on the requested days with those that were back-dated to these days. Rows
+    from number `end` on are ignored. For a later page, get `end` from `end_of_cursor`. Raises ValueError for an invalid
+    cursor.
     """
     calendar, account = Calendar.of(tables.settings.values), tables.accounts.rows.get(query.account_id)
     first_day = min(max(0, day_number(query.date_from)), DAY_MAX) if query.date_from else -1
@@ -98,7 +100,7 @@ def value_page(
 
     booked = {(calendar.day_of(one.ledger_row.timestamp), one.ledger_row.row): one.ledger_row for one in page.rows}
     late = {(one.value_date, one.row): one for one in dated if is_late(one)}
-    # From this position on, either the booked or the back-dated rows may not all have been read yet.
+    # Both lists, the booked and the back-dated rows, are complete only before this (day, row). The page must end there.
     horizon = min(rest or _END, _END if page.next_row is None else (max(booked, default=(-1, 0))[0], page.next_row))
     booked = {place: one for place, one in booked.items() if not is_late(one) and not one.flags & MOVES_NOTHING}
     taken = sorted(place for place in (*booked, *late) if place < horizon)[:limit]
@@ -110,7 +112,7 @@ def value_page(
 
 
 def end_of_cursor(cursor: str) -> int:
-    """Return the row count that the ledger had at the first page. Raises ValueError for an invalid cursor."""
+    """Return the ledger's row count when the query's first page was read. Raises ValueError for an invalid cursor."""
     return _numbers(cursor)[0]
 
 
@@ -122,18 +124,18 @@ def _numbers(cursor: str) -> tuple[int, ...]:
 
 # This many accounts or rows are summed between two yields, which takes a few milliseconds in pure Python.
 _STEP: Final = 2048
-# Looking up one account's balances, or one back-dated row, takes about as long as subtracting this many rows.
+# The cost of looking up one account's past balances, or one back-dated row. Subtracting one row from a sum costs 1.
 _LOOKUP_WORK: Final = 128
-# One part of a sum ends once it has this many result lines.
+# One reply to a sum of balances ends once it has this many totals, one for each group and currency.
 _LINES_MAX: Final = 2048
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
 class PartialSum:
-    """Computes one bounded part of a sum of account balances.
+    """Computes the share of a sum of account balances that fits into one request.
 
-    `end` is the ledger's position when the sum began. `names` are the `after` and `until` bounds of AccountGroups.
-    Raises ValueError for an invalid query.
+    `end` is the ledger's position when the whole sum began. `names` is (after, until), and restricts the sum to the
+    groups whose names lie in that range. Raises ValueError for an invalid query.
     """
 
     def __init__(
@@ -160,7 +162,10 @@ class PartialSum:
         self._work_left = 0
 
     def run(self, progress: SumProgress | None, work_max: int) -> Slices[SumProgress | None]:
-        """Add this part's figures to `sums`. Return where the next part begins, or None if this part is the last."""
+        """Continue the sum from `progress`, adding to `self.sums` until the budget `work_max` is spent.
+
+        Returns where the next request must continue, or None if the sum is complete.
+        """
         self._work_left = work_max
         at = (yield from self._start()) if progress is None else replace(progress)
         if at.row < self._tables.transfers.first_number or at.account < self._accounts.start:
@@ -170,7 +175,7 @@ class PartialSum:
         at.looks_up = at.looks_up or (yield from self._is_far_behind(at, _LOOKUP_WORK))
         yield from self._look_up(at) if at.looks_up else self._add_present(at)
         if len(self.sums) >= _LINES_MAX:
-            # With this many groups, each subtracted row adds lines to the reply, which costs as much as a lookup.
+            # The reply is full, so subtracting a row costs as much as a lookup. Compare both methods at that price.
             at.looks_up = at.looks_up or (yield from self._is_far_behind(at, 1))
         yield from self._add_back_dated(at)
         return at if at.account < self._accounts.stop or at.late else None
@@ -183,10 +188,12 @@ class PartialSum:
         transfers, row = self._tables.transfers, self._end.row
         if self._time >= TIME_MAX:
             return SumProgress(self._time, self._accounts.start, row)
-        # If timestamps do not ascend, no row number corresponds to the time, so each account must be looked up.
+        # If timestamps do not ascend, no single row marks the requested time. Each account's balances at that time must
+        # then be looked up separately.
         is_out_of_order = transfers.is_out_of_order
         row = min(row, (yield from self._history.rows_between(0, self._time))[1])
-        # A sum by time must not split a linked chain. A sum by value date counts each row on its own day.
+        # A sum by time must include a linked chain entirely or not at all. A sum by value date may split a chain,
+        # because each of its rows counts on its own day.
         if self._day is None:
             row = yield from self._start_of_chain(row)
         return SumProgress(
@@ -194,9 +201,10 @@ class PartialSum:
         )
 
     def _start_of_chain(self, row: int) -> Slices[int]:
-        """Move `row` back to the start of its linked chain.
+        """Return the first row of the linked chain that contains `row`.
 
-        The rows of a chain are nanoseconds apart but took effect atomically. Imported rows keep their own times.
+        A chain takes effect atomically although its timestamps differ. Imported rows count as separate, because each
+        has its own original time.
         """
         while (first := max(self._tables.transfers.first_number, row - ROWS_PER_SLICE)) < row:
             for bits in reversed([bits for moves in (yield from self._moves(first, row)) for bits in moves[2]]):
@@ -213,7 +221,10 @@ class PartialSum:
         return [*found, *moves_in_memory(transfers, first, end)]
 
     def _is_far_behind(self, at: SumProgress, rows_per_lookup: int) -> Slices[bool]:
-        """Return whether looking up the remaining accounts' old balances is less work than subtracting later rows."""
+        """Return whether it is cheaper to look up each remaining account's past balances than to subtract rows.
+
+        Subtracting costs 1 for each row since `at.row`, and each lookup costs `rows_per_lookup`.
+        """
         lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
         for first in range(at.account, self._accounts.stop, _STEP):
             if lookups_max <= 0:
@@ -230,7 +241,7 @@ class PartialSum:
     def _add_present(self, at: SumProgress) -> Slices[None]:
         transfers, stop = self._tables.transfers, self._accounts.stop
         while at.account < stop and self._has_room:
-            # Each step must end closer to the newest row than the step before, however fast payments arrive.
+            # Require each round to gain _STEP rows on the newest row, so that the sum catches up under any load.
             behind_max = max(0, len(transfers) - at.row - _STEP)
             yield
             while len(transfers) - at.row > behind_max and self._has_room:
@@ -243,7 +254,7 @@ class PartialSum:
                 self.sums.add_present(first, at.account)
 
     def _take(self, first: int, end: int) -> int:
-        """Return where the next step over the accounts or rows [first, end) stops, and charge it to the work budget."""
+        """Return the end of the next batch from the range [first, end), and subtract its size from the work budget."""
         end = min(end, first + _STEP, first + self._work_left)
         self._work_left -= end - first
         return end

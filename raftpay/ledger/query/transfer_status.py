@@ -25,7 +25,7 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 
 class HoldState(NamedTuple):
-    """The current state of a hold. The fields mean the same as those of TransferRecord."""
+    """The current state of a hold: its status, the captured and the still reserved amount, and its deadline."""
 
     pending_status: PendingStatus
     captured: int
@@ -50,7 +50,7 @@ class TransferStatusReader:
         self._tables, self._history = tables, history
 
     def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
-        """Fill in the hold state or the refunded amount of each row's record, as of the generator's first step.
+        """Update each row's record with its hold state or its refunded amount, as they are when this generator starts.
 
         `records` is keyed by transfer id and is updated in place.
         """
@@ -64,7 +64,7 @@ class TransferStatusReader:
                     records[row.id] = replace(records[row.id], refunded=refunded)
                 if row.row < end:
                     old[row.row] = row.id
-        # Commands may be applied after the next yield, so everything that they could change is read now.
+        # Read everything else that is needed from memory now, because commands may change it after the next yield.
         unknown = [row for row in old if row not in amounts.reversed_refunds]
         reader = RefundReader(self._tables, self._history.sealed) if unknown else None
         changes, evicts_outcomes = amounts.reversed_refund_changes, self._tables.evicts_outcomes
@@ -83,7 +83,10 @@ class TransferStatusReader:
                 records[record.id] = replace(record, refunded=record.refunded - reversed_refunds)
 
     def _states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
-        """Return the state of each hold by id. Open holds are read before the first yield; ended ones never change."""
+        """Return the state of each hold by id, as it is when this generator starts.
+
+        Open holds are read before the first yield. Ended holds can be read later, because they never change.
+        """
         transfers, status_of = self._tables.transfers, self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
         statuses = {row.row: status_of(row.link) for row in newest.values()}
@@ -123,7 +126,8 @@ class TransferStatusReader:
         return None
 
     def _rows_from(self, first: int) -> tuple[Sequence[int], RowColumns] | None:
-        """Return the row numbers and columns of the next group of rows in memory that has a hold from `first` on."""
+        """Return the row numbers and columns of the first block, or remnant of a dropped block, that has a hold at row
+        `first` or later."""
         transfers = self._tables.transfers
         if (part := transfers.retained.part_from(first)) is not None:
             return part.rows, part.cells
@@ -134,11 +138,11 @@ class TransferStatusReader:
 def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[str]]:
     """Return the ids of the transfers of one payment: its hold, adjustments, captures, refunds and their reversals.
 
-    The result holds the first RELATED_MAX of them before row `end`, in order. Successor rows, which only continue a
-    hold, are left out.
+    The result has the first RELATED_MAX such ids before row `end`, in order. It omits the rows that the ledger adds to
+    reserve the rest of a changed hold.
     """
     for _ in range(RELATED_MAX):
-        # The id of a row that continues a hold is the hold's id, a space and a number.
+        # Go back to the row's target. From a hold's later row, whose id is like "ID 2", go back to the hold "ID".
         earlier = (row.id if row.flags & PENDING else row.target_id).partition(" ")[0]
         if earlier in ("", row.id):
             break

@@ -31,17 +31,16 @@ class AccountOpener:
         self._tables = tables
 
     def mark(self) -> tuple[int, int]:
-        """Return a savepoint that `roll_back_to` can restore."""
         return len(self._tables.accounts), 0
 
     def roll_back_to(self, mark: tuple[int, int]) -> None:
         self._tables.roll_back_accounts_to(mark[0])
 
     def record(self, event: Account, result: Result) -> None:
-        """Do nothing, because the id of a refused account can be used again."""
+        """Do nothing. A refused account is not recorded, so its id can be used again."""
 
     def find_existing(self, event: Account) -> CreateAccountResult | None:
-        """Return EXISTS or the first difference if an account with this id exists, or None if the id is new."""
+        """Return None if the account's id is new, EXISTS for a retry, or the result that names the first difference."""
         accounts = self._tables.accounts
         row = accounts.rows.get(event.id)
         if row is None:

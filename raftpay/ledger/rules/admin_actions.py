@@ -4,8 +4,8 @@ This module also writes the audit log. ledger.py calls it.
 Since command version 4, each change to an account adds a note row (system_rows.py).
 
 The audit log is an account, so it is stored and queried like any other. Each audit event is a transfer of amount 0,
-whose reference says who did what (audit.py). The log's account and transfer ids contain a space, which no request may
-use, so nobody else can write there.
+whose reference says who did what (audit.py). The ids of that account and of its transfers contain a space. Clients
+cannot send such ids, so they cannot write to the audit log.
 """
 
 from typing import Final
@@ -88,7 +88,7 @@ def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> Op
 
 
 def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
-    """Add a note row for each freeze and each changed overdraft limit that is in force.
+    """Add a NOTE row for each account that is frozen, and for each account whose overdraft limit has been changed.
 
     This runs once, at the first command of version 4, because older versions may have left no row for those changes.
     """
@@ -111,13 +111,13 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
         if known is not None and not entry.role and tables.v4_start is not None:
             entry = replace(entry, accounts=known.accounts)
         if known == entry:
-            return AccessResult.DONE  # This is a retry of a change that was already made.
+            return AccessResult.DONE  # The access list already has this entry, so the request is a retry.
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
         _set_access(tables, entry)
     elif isinstance(request.change, SetSetting):
         if tables.settings.values.get(request.change.key, b"") == request.change.value:
-            return SettingResult.DONE  # This is a retry of a change that was already made.
+            return SettingResult.DONE  # The setting already has this value, so the request is a retry.
         if request.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(request.change, time)):
             return refusal
         if refusal := tables.settings.change(request.change):
@@ -131,7 +131,8 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
 def withhold_later_rights(tables: LedgerTables) -> None:
     """Withhold the "capture" and "metadata" rights from existing payers that are limited to an account prefix.
 
-    Command version 4 gave such payers these rights without a grant. A ledger that skips version 4 avoids that.
+    Command version 4 gave such payers both rights automatically. This runs when a ledger upgrades from an older version
+    straight to a newer one, so that the upgrade does not widen anyone's rights.
     """
     for entry in list(tables.access.values()):
         if entry.accounts and entry.role == "payer":
@@ -145,15 +146,15 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
     if "force" in entry.extra:
         tables.use_cards()
     if entry.withheld or "relay" in entry.extra:
-        # Storing a setting prevents a downgrade to a version whose nodes would misread this role.
+        # Nodes before command version 5 would misread this role. Storing any setting prevents a downgrade to them.
         tables.settings.put("access/withholds", b"yes")
 
 
 def record_audit_event(tables: LedgerTables, request: AuditEvent, time: int, version: int) -> None:
-    """Append the event to the audit log, with its real time in the transfer's id.
+    """Append the event to the audit log, as a transfer whose id contains the event's real time.
 
-    The transfer takes the timestamp of the previous row. With a later timestamp, the older accounts and transfers of
-    another ledger could not be imported after an admin action.
+    The transfer takes the timestamp of the previous row. An imported event must be later than the existing ones, so a
+    row with the current time would block importing older events.
     """
     accounts, transfers = tables.accounts, tables.transfers
     opened_at = accounts.created_at[-1] if accounts else 0

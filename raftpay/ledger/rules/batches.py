@@ -1,9 +1,9 @@
-"""The rules that batches of accounts and batches of transfers share: linked chains are atomic, a batch is either all
-imported or not at all, and some refusals use up the event's id.
+"""The rules that batches of accounts and batches of transfers share. Linked chains are atomic. Either all events of a
+batch are imported or none is. After some refusals, the event's id can never be used again.
 
 This module decides the order in which events are tried and what is rolled back. An EventCreator (accounts.py,
-transfers.py) decides what each event does. The results used here have the same numbers in both result enums, so they
-are written as CreateTransferResult.
+transfers.py) decides what each event does. This module returns CreateTransferResult members for accounts too, because
+the members that it uses have the same numbers in CreateAccountResult.
 """
 
 from collections.abc import Sequence
@@ -51,7 +51,7 @@ class EventCreator(Protocol[EventIn]):
         """Undo everything that `create` has done since `mark` was taken."""
 
     def record(self, event: EventIn, result: Result) -> None:
-        """Record the refusal if this kind of result uses up the event's id. A rollback does not undo this."""
+        """Record the refusal if this result means that the id can never be used again. Rollbacks keep the record."""
 
 
 def create_batch(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> list[int]:
@@ -61,9 +61,10 @@ def create_batch(creator: EventCreator[EventT], events: Sequence[EventT], time: 
 
 
 def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
-    """Try the events of part of a batch, which must not split a linked chain, and return their result numbers.
+    """Apply or refuse each event, and return the result numbers.
 
-    `is_import` says whether the whole batch begins with an imported event.
+    `events` may be just part of a batch, but must not split a linked chain. `is_import` says whether the first event of
+    the whole batch is imported.
     """
     results: list[int] = []
     first, end = 0, len(events)

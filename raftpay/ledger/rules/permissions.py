@@ -1,18 +1,19 @@
 """Decides who may post, void or reverse a transfer, and what a *limited* caller may learn. A limited caller is one
 whose token is restricted to the accounts with a given id prefix.
 
-These are rules of the ledger, since command version 4, because only here can nothing happen between the check and the
-write. The leader checks what needs no rows, such as whose account is debited, before it logs a request
-(server/account_scope.py).
+Since command version 4 the ledger makes these checks itself, so that no other write can come between a check and its
+write. Checks that need no stored transfer, such as whose account is debited, are made by the leader before it logs a
+request (server/account_scope.py).
 
 1. Only the caller who placed a MAKER_ONLY hold may end it. Once that caller's access is revoked, others may void it.
 2. A limited caller may end a hold on its own account only if a caller with the same prefix placed the hold.
 3. A limited caller may end a hold in its favour on another's account, unless the hold closes an account or the caller
    lacks the right to capture.
 4. A limited caller may reverse a payment that it received.
-5. A hold from before version 4 has no caller. Rule 3 does not apply to it, and the leader checks rule 2
-   (server/limited_writes.py).
-6. Whoever may post a hold may lower or shorten it. To raise or extend it, the debit account must be theirs too.
+5. A hold from before version 4 has no recorded caller. So its payee cannot end it by rule 3, and the leader checks rule
+   2 for it (server/limited_writes.py).
+6. Whoever may post a hold may also lower or shorten it. To raise or extend it, a limited caller must also own the debit
+   account.
 """
 
 from collections.abc import Mapping
@@ -28,20 +29,20 @@ from raftpay.ledger.types import Access, TransferFlag
 MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)
 
 _R: Final = CreateTransferResult
-# These results would reveal the state of someone else's account, so a caller who is limited to a prefix and pays that
-# account is given the mapped result instead.
+# A caller that is limited to an account prefix must not learn the state of other people's accounts. When it pays such
+# an account, each result on the left is replaced by the result on the right.
 MASKED_RESULTS: Final[dict[int, CreateTransferResult]] = {
     _R.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY: _R.CREDIT_ACCOUNT_NOT_FOUND,
     _R.CREDIT_ACCOUNT_FROZEN: _R.CREDIT_ACCOUNT_NOT_FOUND,
     _R.CREDIT_ACCOUNT_ALREADY_CLOSED: _R.CREDIT_ACCOUNT_NOT_FOUND,
     _R.EXCEEDS_DEBITS: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    # Overflows are checked before the payer's funds, so they would reveal the other account's turnover.
+    # An overflow result would reveal the other account's turnover, even to a payer without funds.
     **dict.fromkeys(range(_R.OVERFLOWS_DEBITS_PENDING, _R.OVERFLOWS_CREDITS + 1), _R.EXCEEDS_CREDITS),
 }
 
 
 class TargetTransfer(NamedTuple):
-    """The fields of a targeted transfer that `may_target` needs, with the same names as in TransferRecord."""
+    """The fields that `may_target` reads from the transfer to be posted, voided or reversed."""
 
     flags: int
     by: str
@@ -61,7 +62,7 @@ def prefix_of(caller: str, access: Mapping[str, Access]) -> str:
 
 
 def is_visible(tables: LedgerTables, row: LedgerRow) -> bool:
-    """Return whether the caller of the current request may see the row, because it may see one of the two accounts."""
+    """Return whether the caller of the current request may see at least one of the row's two accounts."""
     prefix, ids = tables.prefix, tables.accounts.ids
     return not prefix or is_in_prefix(ids[row.debit], prefix) or is_in_prefix(ids[row.credit], prefix)
 

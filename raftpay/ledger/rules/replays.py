@@ -1,21 +1,22 @@
-"""The rules for replays, which apply again the operations that a recovery has lost, in the names of their original
-callers. Replays exist since command version 5.
+"""The rules for replays. A replay applies again the operations that were lost in a recovery, in the names of their
+original callers. Each such operation is a `Step`. Replays exist since command version 5.
 
 reconcile/replay.py plans the steps, and ledger.py calls this module. Every step obeys the usual rules of its request,
 with these exceptions:
 
-1. A step takes effect completely or not at all. A refusal does not use up an id, and no later step is tried.
+1. A step takes effect completely or not at all. If it is refused, its ids stay free and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
 3. If a hold has expired in the meantime, its post becomes a plain transfer with the same id, and its void or ADJUST
    becomes a transfer of amount 0.
 4. An imported event keeps its timestamp if nothing later is in the ledger. Otherwise it gets the current time, like all
    other events.
-5. A note or an audit event keeps its original time, by which a later plan recognises it.
-6. Notes have no ids to make them idempotent, so a replay does nothing if another replay has taken effect since it was
-   planned.
-7. A transfer without a value date gets the day of its first booking, unless it is booked on that day again. A value
-   date in a period that has since been closed is dropped, so the transfer counts today. Since version 6, a reversal
-   whose target now counts on a later day also loses its value date, as do the other legs of its transaction.
+5. An account change or an audit event keeps its original time, so that a later plan can tell that it was replayed.
+6. A replay does nothing if another replay has taken effect since it was planned. Account changes have no ids, so they
+   could otherwise be applied twice.
+7. A transfer without a value date gets the day of its original booking as its value date, unless that day is today.
+8. A value date in a period that has since been closed is dropped, so the transfer counts today. Since version 6, a
+   reversal also loses its value date if its target now counts on a later day, and so do the other legs of its
+   transaction.
 """
 
 from collections.abc import Sequence
@@ -60,8 +61,8 @@ from raftpay.ledger.types import (
     UpdateAccount,
 )
 
-# A replay has three results of its own. STALE means that another replay took effect after this one was planned,
-# MALFORMED that no ledger can have made the step, and AHEAD that the step is dated in the future.
+# Only replays have these three results. STALE means that another replay took effect after this one was planned.
+# MALFORMED means that an operation to replay has an invalid form, and AHEAD that it is dated in the future.
 STALE: Final = 255
 MALFORMED: Final = 254
 AHEAD: Final = 253
@@ -72,9 +73,10 @@ _AUDIT_TEXT_LENGTH_MAX: Final = 1024
 
 
 def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) -> list[int]:
-    """Apply the steps in order until one fails. Return one result for each timestamp that the request uses.
+    """Apply the request's lost operations (steps) in order until one fails. Return one result per event.
 
-    All results are 0, except the first result of the step that failed. A stale replay gets STALE throughout.
+    All results are 0, except the first result of the step that failed. If another replay has taken effect since this
+    one was planned, nothing is applied and all results are STALE.
     """
     results = [0] * request.weight
     if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > request.planned_at:
@@ -98,7 +100,7 @@ def _record_once(tables: LedgerTables, event: AuditEvent, time: int, version: in
 
 
 def _is_well_formed(step: Step, version: int) -> bool:
-    """Check the form of a step. For ordinary requests, the server or the batch rules make these checks."""
+    """Return whether an operation to replay passes the format checks that ordinary requests get elsewhere."""
     request = step.request
     if len(request.by) > ID_LENGTH_MAX or not (request.by.isascii() and request.by.isprintable()):
         return False
@@ -142,7 +144,8 @@ class _Replayer:
         if step.time >= time:
             return AHEAD
         last = time + step.weight - 1
-        # Expire overdue target holds first, because a post of an expired hold needs the money that it reserved.
+        # First expire any overdue hold that the step targets. Its post becomes a plain transfer, which needs the money
+        # that the hold had reserved.
         for target_id in dict.fromkeys(event.target_id for event in step.transfers if event.target_id):
             if (hold := self._timed_hold(target_id)) and expiry_of(hold) <= last:
                 self._tables.expire(hold, time)
@@ -196,7 +199,7 @@ class _Replayer:
             case AuditEvent() if tables.transfers.find(audit_id(step.time)) is None:
                 if result := apply_audit_event(tables, request, step.time, self._transfers.version):
                     return result
-                # Record the audit event even if its change no longer has any effect.
+                # `apply_audit_event` logs nothing if the change was already in force, so make sure the event is logged.
                 _record_once(tables, request, step.time, self._transfers.version)
         return CREATED
 
@@ -217,13 +220,14 @@ class _Accounts(AccountOpener):
 
 
 class _Transfers(TransferCreator):
-    """Applies the transfers of a replay step. After a refusal, the caller must roll back any rows that were added.
+    """Applies lost transfers again in a replay. After a refusal, the caller must roll back any rows that were added.
 
-    `first_day` is the day on which the step's transfers were originally booked.
+    `first_day` is the day on which the transfers were originally booked.
     """
 
     first_day = 0
-    # A step has an explicit amount even if the sender used TAKE_REST, and a retry with that flag must still match.
+    # A replayed refund has an explicit amount even if its sender used TAKE_REST. Marking it as partial would make the
+    # sender's retry with TAKE_REST fail to match it.
     marks_partial_refunds = False
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
@@ -235,7 +239,8 @@ class _Transfers(TransferCreator):
         if self._check_value_date(event, time):
             event = replace(event, value_date=None)
         result = super().create(event, time)
-        # If the hold expired before its increase was replayed, the post may exceed it. Report the expiry instead.
+        # A hold may expire before the ADJUST that raised it is replayed, so the amount of its post or void no longer
+        # fits. Report the expiry instead, which is handled below.
         if result is _R.EXCEEDS_PENDING_TRANSFER_AMOUNT or result is _R.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT:
             hold = self._target(event)
             result = (hold and self._check_still_pending(hold, time)) or result
@@ -246,7 +251,7 @@ class _Transfers(TransferCreator):
         return result
 
     def is_reversal_moved(self, event: Transfer, time: int) -> bool:
-        """Return whether the transfer is a reversal that can no longer have its original value date."""
+        """Return whether this is a reversal whose original value date would now be refused."""
         if self.version < NET_REFUNDS_VERSION or not event.flags & REVERSAL:
             return False
         day = event.value_date or (date_of(self.first_day) if 0 < self.first_day < DAY_MAX else None)
@@ -258,7 +263,7 @@ class _Transfers(TransferCreator):
         return opened_at < event.timestamp < time and not super()._regresses(event)
 
     def _regresses(self, event: Transfer) -> bool:
-        """Accept any timestamp, because a replayed import that gets the current time may share it with an expiry."""
+        """Accept any timestamp. An import that gets the current time may rightly have the same one as an expiry."""
         return False
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
@@ -271,15 +276,14 @@ class _Transfers(TransferCreator):
         assert hold is not None, "it has expired"
         if event.flags & POST:
             return super().create(plain, time)
-        # Skip the checks, because the original void also works on frozen and closed accounts.
+        # Store the void or ADJUST as a transfer of 0. Skip the checks, which would refuse a frozen or closed account.
         self._tables.enter(plain, debit=hold.debit, credit=hold.credit, amount=0, timestamp=time, code=event.code)
         return CREATED
 
 
 class _Transactions(TransactionCreator):
     def create_again(self, event: Transaction, time: int) -> int:
-        """Apply a lost transaction again. `event` lists its legs explicitly, even if it reverses another
-        transaction."""
+        """Apply a lost transaction again. Even a reversal lists its legs explicitly in `event`."""
         tables, transfers = self._tables, self._transfers
         if transfers.find(event.id) is not None:
             return _R.EXISTS

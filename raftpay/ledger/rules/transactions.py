@@ -4,11 +4,12 @@ ledger.py calls this module.
 The legs are applied like a linked chain, by the rules of transfers.py but with one timestamp. A note row with the
 transaction's id follows them (system_rows.py). native/applying_rules.pxi repeats the common case in compiled code.
 
-1. Every refusal uses up the transaction's id, unless the id is invalid or taken. The ids of the legs stay free.
+1. After a refusal, the transaction's id can never be used again, unless that id was invalid or already taken. The ids
+   of the legs stay free.
 2. A leg must always be new. If its id exists, the transaction is refused, even if the two transfers are identical.
 3. A retry is compared with the stored rows. Its receipt is rebuilt from them later (server/write_replies.py).
-4. Rows that continue a hold (system_rows.py) lie among the transaction's rows, but are not legs of its request or its
-   receipt.
+4. A leg that adjusts or partly captures a hold is followed by a row that reserves the rest (system_rows.py). That row
+   is not a leg, and is not in the receipt.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -37,21 +38,20 @@ from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
 from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
 
 _R: Final = CreateTransferResult
-# A verdict is a result, and the number (from 1) of the leg or condition that caused it, or 0.
+# A result, and the number of the leg or condition that caused it. The number counts from 1, and is 0 if none did.
 _Verdict = tuple[CreateTransferResult, int]
 _PASSED: Final[_Verdict] = CREATED, 0
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def leg_id(transaction_id: str, index: int) -> str:
-    """Return the default id for a leg that was sent without one."""
     return f"{transaction_id}/{index}"
 
 
 def ids_named_by(transaction: Transaction) -> Iterator[str]:
-    """Yield every id that applying the transaction may look up. Some may be empty.
+    """Yield every id that applying the transaction may look up. Some of the ids may be empty strings.
 
-    The number of legs of a reversal is not known yet, so all possible leg ids are included.
+    For a reversal, the default ids of all LEGS_MAX possible legs are included, because its legs are not known yet.
     """
     if not is_id(transaction.id):
         return
@@ -116,7 +116,7 @@ class TransactionCreator:
     def _undoing(self, legs: Sequence[LedgerRow]) -> list[Transfer]:
         """Return the transfers that undo these legs, last leg first.
 
-        A void needs no undoing, nor does a hold that has been released or that these same legs have posted.
+        Three kinds of leg are skipped: voids, holds that were voided or have expired, and holds that these legs posted.
         """
         status, targets = self._tables.pendings.status, {leg.target_id for leg in legs}
         ended = {
@@ -167,7 +167,8 @@ class TransactionCreator:
         return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
 
     def _compare(self, event: Transaction, note: LedgerRow) -> CreateTransferResult:
-        """Return EXISTS if the transaction is a retry of the stored one with the same id, or else how they differ."""
+        """Compare the transaction with the stored row of the same id. Return EXISTS for a retry, else the
+        difference."""
         if note.flags != NOTE:
             return _R.ID_BELONGS_TO_A_TRANSFER
         known = note_details(note)
@@ -178,7 +179,8 @@ class TransactionCreator:
         ):
             return _R.EXISTS_WITH_DIFFERENT_LEGS
         if known.reverses and not self._legs_of(known.reverses):
-            return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not see the transaction that was reversed.
+            # The reversed transaction is hidden from this caller, so do not confirm that the request matches.
+            return _R.EXISTS_WITH_DIFFERENT_LEGS
         shared = decode_metadata(note.metadata)
         has_other_metadata = bool(event.metadata) and event.metadata != shared
         row = note.link

@@ -15,21 +15,22 @@ BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
 BALANCING: Final = BALANCING_DEBIT | BALANCING_CREDIT
 HAS_TARGET: Final = POST | VOID | ADJUST | REVERSAL
 _KINDS: Final = PENDING | HAS_TARGET
-# Maps each kind of transfer to the CARD_FLAGS that may be combined with it.
+# Maps each kind of transfer (0 is an ordinary one) to those flags among CARD_FLAGS that it may have.
 _ALLOWED: Final = {0: FORCED | TAKE_REST, REVERSAL: FORCED | TAKE_REST, POST: FORCED | KEEP_REST, ADJUST: ADJUST}
 
 
 def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
-    """Return CREATED if the transfer is well-formed, or else the first fault in its flags and fields.
+    """Return CREATED if the transfer is well-formed, or else the result for the first invalid flag or field.
 
-    `known` holds the ids of existing accounts. Finding an id there takes a third of the time of validating it again.
+    `known` contains the ids of existing accounts. They need no validation, and a lookup is three times as fast.
     """
     flags = event.flags
     kind = flags & _KINDS
     if flags and _are_exclusive(flags, kind):
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
     debit_account, credit_account = event.debit_account, event.credit_account
-    # Most transfers name two existing accounts, and so skip both id checks. A reversal may not name accounts.
+    # The ids of existing accounts are valid, so they need no check. The exception is a reversal, whose account ids must
+    # be empty.
     is_known = not kind & REVERSAL and debit_account in known and credit_account in known
     if not is_known and not _may_name_account(debit_account, kind, known):
         return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID

@@ -8,17 +8,17 @@ native/applying_rules.pxi repeats the common cases in compiled code, and calls t
 A logged command keeps its meaning permanently, so version 1 commands follow the version 1 rules:
 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
 2. an imported transfer may be dated before an expiry that is already in the ledger;
-3. an overflow does not use up the transfer's id, although the same transfer could succeed once pending sums fall.
+3. after an overflow, the transfer's id stays free, so a late retry can succeed once the pending sums have fallen.
 
 Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py. Version 5 adds value dates and the CARD_FLAGS.
 
 Version 6 changes these rules:
-1. what is left to refund of a transfer is its amount minus its net refund (tables/reversed_amounts.py);
-2. a reversal may not have a value date before the day on which its target counts;
-3. an open hold keeps an account from being closed permanently even if it reserves nothing;
-4. a transfer whose value date a replay has dropped may be retried with that date (`was_redated`);
-5. a refund that follows a reversed one and leaves something is marked as partial, because the sums no longer show that
-   TAKE_REST cannot have made it.
+1. reversing a refund makes its amount refundable again (tables/reversed_amounts.py);
+2. a reversal must not have a value date before the day on which its target counts;
+3. an open hold, even of amount 0, prevents its accounts from being closed permanently;
+4. if a replay had to drop a transfer's value date, a retry with that date still gets EXISTS (`was_redated`);
+5. a partial refund is marked as partial if an earlier refund of the same transfer was reversed. A retry with TAKE_REST
+   must not match a partial refund, and after such a reversal the sums alone cannot tell.
 """
 
 from itertools import islice
@@ -77,7 +77,8 @@ from raftpay.ledger.types import (
 CREATED: Final = CreateTransferResult.CREATED
 _KNOWN_FLAGS: Final = sum(TransferFlag)
 
-# Says for each result number whether that refusal uses up the id. After ID_ALREADY_FAILED it is used up already.
+# For each result number, this says whether the refused id must be recorded, so that it can never be used again.
+# ID_ALREADY_FAILED is excluded because its id is recorded already.
 SPENDS_ID: Final = tuple(
     result.result_class is ResultClass.STATE and result is not CreateTransferResult.ID_ALREADY_FAILED
     for result in CreateTransferResult
@@ -102,7 +103,6 @@ class TransferCreator:
         self._transfers = tables.transfers
 
     def mark(self) -> tuple[int, int]:
-        """Return a savepoint that `roll_back_to` can restore."""
         return len(self._transfers), self._transfers.last_timestamp
 
     def roll_back_to(self, mark: tuple[int, int]) -> None:
@@ -110,9 +110,9 @@ class TransferCreator:
         self._tables.roll_back_to(count, last_timestamp)
 
     def record(self, event: Transfer, result: Result) -> None:
-        """Use up the id of a transfer whose refusal depended on the state, so that a late retry cannot succeed."""
-        # Also use up the id of a partial capture that exceeded its hold. Otherwise a delayed copy could succeed after
-        # the hold is raised, in addition to the capture that replaced it.
+        """Record the id as failed if the refusal depended on the ledger's state, so that no retry can succeed later."""
+        # Also record a partial capture that exceeded its hold. Otherwise a delayed copy of it could succeed after the
+        # hold is raised, on top of the capture that the client sent instead.
         is_late_risk = event.flags & KEEP_REST and result is CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
         if is_late_risk or (SPENDS_ID if self.version > 1 else _SPENDS_ID_V1)[result]:
             self._tables.record_failure(event.id, result)
@@ -161,15 +161,14 @@ class TransferCreator:
         return CREATED
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
-        """Replace a result that would reveal the state of a credit account outside the caller's prefix."""
+        """Replace `result` with a vaguer one if the caller's token does not cover the credited account."""
         credited, target = event.credit_account, self._transfers.target(event.target_id)
         if target is not None:
             credited = self._accounts.ids[target.debit if event.flags & REVERSAL else target.credit]
         return result if is_in_prefix(credited, self._tables.prefix) else MASKED_RESULTS[result]
 
     def _target(self, event: Transfer) -> LedgerRow | None:
-        """Return the row that the transfer targets, or None if it is unknown, a transaction, or hidden from the
-        caller."""
+        """Return the row named by `target_id`, or None if it is unknown, a transaction, or hidden from the caller."""
         target = self._transfers.target(event.target_id)
         return target if target is not None and target.flags != NOTE and is_visible(self._tables, target) else None
 
@@ -179,18 +178,17 @@ class TransferCreator:
         return may_target(tables.access, tables.caller, event.flags, named)
 
     def find_existing(self, event: Transfer) -> CreateTransferResult | None:
-        """Return EXISTS or the first difference if a transfer with this id exists, or None if the id is new."""
+        """Return None if the transfer's id is new, EXISTS for a retry, or the result naming the first difference."""
         found = self._transfers.find(event.id)
         if found is None:
             return None
-        # A transaction or its leg never counts as the same transfer. This result is one that older clients know.
+        # The id belongs to a transaction or to a leg, so this is no retry. Use a result that older clients know.
         if (found.flags == NOTE or found.transaction_id) and is_visible(self._tables, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         return self.compare(event, found)
 
     def compare(self, event: Transfer, found: LedgerRow) -> CreateTransferResult:
-        """Return EXISTS if `event` is a retry of the stored row, or else the result for the first field that
-        differs."""
+        """Return EXISTS if `event` is a retry of the stored row, or else the result naming the first difference."""
         self._tables.step()
         account_ids = self._accounts.ids
         if not is_visible(self._tables, found):
@@ -208,7 +206,8 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CREDIT_ACCOUNT
         if not self._has_amount(event, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT
-        # A version 1 transfer is stored as sent, without an inherited reference or code, so both forms must match.
+        # Command version 1 stored the reference and code as sent, and later versions fill in empty ones from the
+        # target. Accept either form.
         references, codes = [event.reference], [event.code]
         if event.target_id:
             target = self._transfers.target(event.target_id)
@@ -222,7 +221,7 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CURRENCY
         if found.code not in codes:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
-        # A retry may omit the metadata and the value date, like the currency, because older clients cannot send them.
+        # Compare the metadata and value date only if the retry has them, because older clients cannot send them.
         if event.metadata and encode_metadata(event.metadata) != found.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         if event.value_date is not None:
@@ -240,8 +239,8 @@ class TransferCreator:
     def _has_amount(self, event: Transfer, found: LedgerRow) -> bool:
         """Return whether a retry's amount matches the stored row, even if the ledger chose that amount."""
         if event.flags & TAKE_REST:
-            # A partial refund cannot have come from TAKE_REST. Refunds that were reversed since still count here, so
-            # that the result of a retry never changes.
+            # TAKE_REST refunds all that is left, so it cannot match a partial refund. Use the gross refunded amount
+            # here, so that reversing a refund never changes the result of a retry.
             is_marked = self.version >= NET_REFUNDS_VERSION and found.expires_at
             is_partial = found.flags & REVERSAL and (
                 is_marked or self._transfers.reversed_amounts.of(found.link) < found.target_amount
@@ -305,9 +304,9 @@ class TransferCreator:
         return CreateTransferResult.IMPORTED_EVENT_TIMEOUT_MUST_BE_ZERO if event.timeout_s else CREATED
 
     def _regresses(self, event: Transfer) -> bool:
-        """Return whether an imported transfer is dated before an existing row, as timestamps must ascend.
+        """Return whether an imported transfer is too old: not later than every existing row, or in a closed period.
 
-        A date in a closed period is refused in the same way, because clients of 0.3.0 do not know PERIOD_CLOSED.
+        Both cases share one result, because clients of release 0.3.0 do not know PERIOD_CLOSED.
         """
         transfers = self._transfers
         if self._tables.calendar.is_closed_at(event.timestamp):
@@ -394,7 +393,8 @@ class TransferCreator:
             return CreateTransferResult.TARGET_NOT_PERMITTED
         if rest < 0:
             return CreateTransferResult.TOTAL_BELOW_CAPTURED
-        # Lowering a hold works on frozen and closed accounts, like a void. A closing hold may not change.
+        # A hold may be lowered even on a frozen or closed account. Raising or extending it needs open accounts, and so
+        # does any change to a hold that closes an account.
         if (grows or hold.flags & CLOSING) and (result := self._check_open(hold.debit, hold.credit, 0)):
             return result
         if expires_at > TIME_MAX:
@@ -439,7 +439,6 @@ class TransferCreator:
         target = self._target(event)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
-        # The money goes back, so the account that was credited is now debited.
         debit, credit = target.credit, target.debit
         if event.currency and event.currency != self._accounts.currencies[debit]:
             return CreateTransferResult.TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS
@@ -459,11 +458,13 @@ class TransferCreator:
         result = self._check_limits(debit, credit, amount, event.flags, 0)
         if result:
             return result
-        # Only this code marks partial refunds: the compiled code never handles a refund that follows a reversed one.
+        # Mark a partial refund if an earlier refund was reversed, so that a retry with TAKE_REST cannot match it. The
+        # compiled code leaves all such refunds to this method.
         may_mark = amount < left and self.version >= NET_REFUNDS_VERSION and self.marks_partial_refunds
         is_marked = may_mark and bool(transfers.reversed_amounts.reversed_refunds.get(target.row))
         if is_marked:
-            self._tables.use_cards()  # The mark is stored in a column that versions before CARDS_VERSION lack.
+            # The mark is stored in a column that older command versions lack, so prevent a downgrade.
+            self._tables.use_cards()
         self._enter(event, time, target, amount=amount, is_marked=is_marked)
         if amount and transfers.reversed_amounts.of(target.row) > target.amount:
             self._tables.require_version(NET_REFUNDS_VERSION)
@@ -475,7 +476,10 @@ class TransferCreator:
         return max(0, target.amount - refunded)
 
     def _exceeds_an_ancestor(self, target: LedgerRow, amount: int) -> bool:
-        """Return whether this reversal would restore an old refund that, with newer refunds, exceeds the payment."""
+        """Return whether reversing `target` by `amount` would refund an earlier payment beyond its amount.
+
+        That can happen if `target` undid a refund of that payment, because reversing `target` restores the refund.
+        """
         if self.version < NET_REFUNDS_VERSION:
             return False
         refunded_again = islice(self._transfers.ancestors(target), 1, None, 2)
@@ -515,7 +519,10 @@ class TransferCreator:
         return CREATED
 
     def _overflow(self, debit: int, credit: int, amount: int, flags: int) -> CreateTransferResult:
-        """Return the result for the sum that would overflow. The last two results mean pending plus posted."""
+        """Return the result that names the balance that would overflow.
+
+        OVERFLOWS_DEBITS and OVERFLOWS_CREDITS mean that only the sum of pending and posted overflows.
+        """
         accounts = self._accounts
         if flags & PENDING:
             if accounts.debits_pending[debit] + amount > AMOUNT_MAX:

@@ -1,12 +1,12 @@
 """Computes the state digest, a hash of everything in the ledger that could differ between two nodes.
 
-Immutable data is hashed in blocks, each chained to the hash of the previous block: accounts in blocks of a fixed size,
-and rows and failed ids in the blocks that window.py closes. So the digest depends neither on when it is requested nor
-on which blocks are still in memory, and a command pays only for hashing what it added. Mutable state (balances, guards,
-limits and the statuses of holds) is hashed in full on request.
+Immutable data is hashed in blocks, each chained to the hash of the previous block. Accounts form blocks of a fixed
+size, and rows and refused ids use the blocks that window.py closes. So the digest depends neither on when it is
+requested nor on which blocks are still in memory, and a command pays only for hashing what it added. Mutable state
+(balances, frozen and closed flags, limits and the statuses of holds) is hashed in full on request.
 
-Since command version 4 the statuses are left out, because old ones leave memory. They follow from the rows, as does the
-current metadata of an account.
+Since command version 4, the statuses of holds are left out, because old ones leave memory. They can be derived from the
+rows, and so can an account's current metadata.
 
 Nodes compare their state continuously, and cannot hash a million balances each time. They use `sample`, which covers
 everything hashed so far and a rotating part of the mutable state.
@@ -30,7 +30,7 @@ ACCOUNTS_FOLDED: Final = 4096
 DIGEST_BYTES: Final = 32
 # The full digest yields after hashing this many bytes, which takes about a millisecond.
 _HASHED_BYTES: Final = 1 << 20
-# One sample hashes the mutable state of this many accounts and holds, which takes about a millisecond.
+# One partial digest (`sample`) covers this many accounts and this many holds, which takes about a millisecond.
 _SAMPLED_ACCOUNTS: Final = 16_384
 _SAMPLED_PENDINGS: Final = 262_144
 # The columns are hashed in this order: by the version that added them, and text columns first within a version.
@@ -46,7 +46,6 @@ def pack_numbers(numbers: "array[int]") -> bytes:
 
 
 def unpack_numbers(typecode: str, data: bytes) -> "array[int]":
-    """Decode little-endian bytes into an array with this typecode."""
     numbers: array[int] = array(typecode, data)
     if sys.byteorder == "big":
         numbers.byteswap()
@@ -76,10 +75,10 @@ def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list
 class HasherState(Struct, frozen=True, array_like=True):
     """The running hashes of the state digest, which a snapshot stores so that hashing can continue after a restart."""
 
-    # The hash of the first `folded` accounts.
+    # The running hash of the oldest accounts. `folded` says how many accounts it covers.
     accounts: bytes = bytes(DIGEST_BYTES)
     folded: int = 0
-    # The hash of all closed blocks of rows.
+    # The running hash of all full blocks of rows, which excludes the block that is being filled.
     history: bytes = bytes(DIGEST_BYTES)
 
 
@@ -112,10 +111,10 @@ class StateHasher:
             self._history = digest.digest()
 
     def sample(self, turn: int) -> int:
-        """Return a positive 63-bit digest of the running hashes and of part number `turn` of the mutable state.
+        """Return a positive 63-bit digest of the running hashes and of one part of the mutable state.
 
-        With up to _SAMPLED_ACCOUNTS accounts, every sample covers every balance. Nodes compare samples, so their
-        content may change only with the version of the peer protocol.
+        `turn` selects the part, in rotation. A ledger of at most _SAMPLED_ACCOUNTS accounts has all its balances in
+        every part. Nodes compare these digests, so changing what they cover needs a new version of the peer protocol.
         """
         accounts, statuses = self._tables.accounts, self._statuses
         digest = blake2b(self._history + self._accounts + self._packed_access(), digest_size=8)
@@ -127,12 +126,12 @@ class StateHasher:
 
     @property
     def turns(self) -> int:
-        """Return how many consecutive samples it takes to cover the whole mutable state."""
+        """Return how many calls of `sample`, with consecutive turns, cover the whole mutable state."""
         accounts, pendings = len(self._tables.accounts), len(self._statuses)
         return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
 
     def hexdigest(self) -> Slices[str]:
-        """Compute the digest of the whole state. The first step copies the state, and later steps hash the copy."""
+        """Compute the digest of the whole state. The state is copied before the first yield, and hashed afterwards."""
         self.fold_accounts()
         accounts, transfers = self._tables.accounts, self._tables.transfers
         copies = [
@@ -152,12 +151,19 @@ class StateHasher:
 
     @property
     def _statuses(self) -> "array[int]":
-        """Return what the digest covers of the holds: every status, or since command version 4 only the open count."""
+        """Return the numbers that represent the holds in the digest.
+
+        Before command version 4, these are the statuses of all holds. Since then, they are the position where version 4
+        began and the number of open holds.
+        """
         v4_start, pendings = self._tables.v4_start, self._tables.pendings
         return pendings.statuses if v4_start is None else array("q", (*v4_start, pendings.open_count))
 
     def _packed_access(self) -> bytes:
-        """Encode the access list and the settings for hashing. Empty ones add no bytes, so old digests stay valid."""
+        """Encode the access list and the settings for hashing.
+
+        If they are empty they add no bytes, so a ledger without them has the same digest as in older releases.
+        """
         access = self._tables.access
         return (msgpack.encode([*access.values()]) if access else b"") + self._tables.settings.digest
 
@@ -181,7 +187,7 @@ class StateHasher:
 
 
 def _part(turn: int, count: int, size: int) -> slice:
-    """Return the slice of a column of `count` values that sample number `turn` covers."""
+    """Return the slice of `size` values, out of `count`, that is hashed in this turn. The slices rotate."""
     first = turn % max(1, -(-count // size)) * size
     return slice(first, first + size)
 
@@ -193,12 +199,12 @@ def _folded(state: bytes, block: bytes) -> bytes:
 
 
 def _packed_links(block: RowBlock) -> bytes:
-    """Encode the `links` column, with 32 bits per link while all fit, so that digests of old logs do not change."""
+    """Encode the `links` column for hashing. Use 32 bits per link if all fit, so that old digests do not change."""
     links = pack_numbers(block.links)
     is_narrow = max(block.end, block.first_slot + len(block.pending_rows)) <= 2**31
     if not is_narrow:
         return links
-    # Usually every link is -1, so all bytes are equal and half of them can simply be cut off.
+    # Keep the low 32 bits of each link. Usually all links are -1, so the first half of the bytes is the same result.
     return links[: len(links) // 2] if links == b"\xff" * len(links) else memoryview(links).cast("I")[::2].tobytes()
 
 

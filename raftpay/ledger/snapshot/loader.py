@@ -90,7 +90,7 @@ class _SnapshotLoader:
         self._tables = LedgerTables(WindowSizes(*head.sizes).first_number)
         self._blocks: list[RowBlock] = []
         self._retained: list[RetainedPart] = []
-        # The text columns of the last RunsPart are kept here for the RowsPart that follows it.
+        # A RunsPart carries some text columns of the RowsPart that follows it. They wait here for that RowsPart.
         self._later_texts: list[list[str]] = []
         self._open_count = 0
         self._opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
@@ -183,7 +183,7 @@ class _SnapshotLoader:
         if head.fold.folded > head.accounts:
             raise ValueError("the ledger snapshot is corrupt: its digest covers more accounts than it has")
         if accounts.names is not None:
-            # Build the compiled account index now, because a million accounts would delay the first command too long.
+            # Build the compiled account index now. Otherwise the first command would wait for up to a million accounts.
             accounts.names.update(accounts.ids)
 
     def _join_blocks(self) -> None:
@@ -250,9 +250,9 @@ class _SnapshotLoader:
                         pendings.count_empty_hold(debit, credit, 1)
 
     def _count_reversed_refunds(self) -> None:
-        """Recompute how much of each transfer's refunds has been reversed, for the rows in memory.
+        """Recompute, for each transfer in memory, how much of its refunds was itself reversed.
 
-        A reversal comes after its target, so all reversals of those rows are in memory too.
+        No row on disk is needed, because a reversal always comes after the transfer that it reverses.
         """
         transfers, reversals = self._tables.transfers, set[int]()
         for block in self._blocks:
@@ -271,7 +271,7 @@ class _SnapshotLoader:
     def _check_pendings(self) -> None:
         """Check that the holds kept from dropped blocks are exactly the open ones, and rebuild the expiry queue."""
         pendings, transfers = self._tables.pendings, self._tables.transfers
-        # Check the statuses in pieces, because max() over ten million would hold the GIL for a tenth of a second.
+        # Check in small pieces, because one call over ten million statuses would hold the GIL for a tenth of a second.
         known = bytes(range(EXPIRED + 1))
         parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
         if any(part.translate(None, known) for part in parts):
@@ -323,7 +323,7 @@ class _SnapshotLoader:
     def _replay(self) -> list[SegmentBoundary]:
         """Apply all rows to the opening balances, and check that the result equals the balances in the snapshot.
 
-        This also rebuilds the account histories, and returns the segment boundaries with their balances.
+        This also rebuilds each account's list of rows. Returns the segment boundaries with their balances.
         """
         head, histories = self._head, self._tables.histories
         columns = self._tables.accounts.balance_columns()
@@ -393,14 +393,13 @@ def _complete_accounts(accounts: Accounts, part: AccountDetailsPart) -> None:
 
 
 def _replace_last(column: MutableSequence[Item], cells: MutableSequence[Item]) -> None:
-    """Overwrite the placeholder values that the previous snapshot part left at the end of a column."""
+    """Replace the last `len(cells)` values of the column, which are placeholders, with `cells`."""
     if len(cells) > len(column):
         raise ValueError(f"a part of the ledger snapshot completes {len(cells)} rows, but there are {len(column)}")
     column[len(column) - len(cells) :] = cells
 
 
 def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:
-    """Expand a run-length encoded text column, as `runs_of` produces it."""
     if len(counts) != len(texts) or min(counts, default=1) < 1 or sum(counts) > PART_ROWS:
         raise ValueError("the ledger snapshot is corrupt: a column has runs of impossible lengths")
     return list(chain.from_iterable(map(repeat, texts, counts)))

@@ -1,8 +1,8 @@
 """The format of a ledger snapshot: its messages and their order. writer.py writes them, and loader.py reads them.
 
 A snapshot is a stream of msgpack messages, each preceded by its length (u32, little-endian). The head comes first, then
-each table in parts, with the blocks of rows last. Chunk boundaries have no meaning. The storage package detects damaged
-bytes with checksums.
+each table in parts, with the blocks of rows last. The stream may be split into chunks anywhere, even inside a message.
+The storage package detects damaged bytes with checksums.
 """
 
 import struct
@@ -18,14 +18,14 @@ from raftpay.ledger.row import VERSIONS, LedgerRow
 from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.types import SETTINGS_VERSION, Access
 
-# A snapshot is written in the oldest version that can hold it, so that older releases can read it. Version 2 has 32-bit
-# links and starts at row 0, and version 4 adds the access list to version 3. Version n + 1 has the columns of command
-# version n (row.py). Version 5 is the minimum from the first command of version 4 on, and version 6 while there are
-# settings.
+# A snapshot is written in the oldest format version that fits its content, so that older releases can read it.
+# - Version 2 has 32-bit links and starts at row 0. Version 3 has neither limit, and version 4 adds the access list.
+# - Version n + 1 has the row columns of command version n (row.py).
+# - A ledger needs version 5 once it has applied a command of version 4, and version 6 while it has settings.
 ACCESS_VERSION: Final = 4
 SNAPSHOT_VERSION: Final = max(SETTINGS_VERSION, VERSIONS[-1]) + 1
 SNAPSHOT_VERSION_MIN: Final = 2
-# Each message holds at most this many rows, which is a few hundred kilobytes.
+# Each message contains at most this many rows, which is a few hundred kilobytes.
 PART_ROWS: Final = 4096
 
 _LENGTH: Final = struct.Struct("<I")
@@ -47,10 +47,10 @@ class BoundaryHead(Struct, frozen=True, array_like=True):
 
 
 class LedgerHead(Struct, frozen=True, array_like=True):
-    """The first message of a ledger snapshot, with the counts and totals. `version` comes first in every version."""
+    """The first message of a ledger snapshot, with its counts and totals. `version` must stay the first field."""
 
     version: int
-    # The fields of WindowSizes. The last one exists since snapshot version 3.
+    # The values of a WindowSizes, in field order. Snapshots before version 3 lack the last one, `first_number`.
     sizes: tuple[int, ...]
     time: int
     # The sum of all amounts ever transferred, as decimal text because it has no upper bound.
@@ -60,14 +60,14 @@ class LedgerHead(Struct, frozen=True, array_like=True):
     is_out_of_order: bool
     expiries: int
     accounts: int
-    # `movements` and `failed` are the numbers that the next row and the next failed id will get.
+    # `movements` is the number that the next row will get, and `failed` the number of the next refused id.
     movements: int
     failed: int
     # How many old blocks of rows the snapshot leaves out.
     dropped_blocks: int
     # How many holds have ever been placed.
     pendings: int
-    # The snapshot's opening balances are those at the first of these segment boundaries.
+    # The boundaries of the history segments in memory. OpeningPart has the balances at the first boundary.
     boundaries: list[BoundaryHead]
     fold: HasherState
 
@@ -93,9 +93,9 @@ class BlockHead(Struct, frozen=True, array_like=True, tag=2):
 
 
 class RowsPart(Struct, frozen=True, array_like=True, tag=3):
-    """Holds some rows of the current block, as the columns of RowColumns.texts and RowColumns.columns.
+    """Some rows of the current block, as text columns and packed numeric columns.
 
-    A numeric column that was added after the first version is stored as empty bytes if all its values are 0.
+    A numeric column that is newer than command version 1 is stored as empty bytes if all its values are 0.
     """
 
     texts: list[list[str]]
@@ -103,20 +103,20 @@ class RowsPart(Struct, frozen=True, array_like=True, tag=3):
 
 
 class RunsPart(Struct, frozen=True, array_like=True, tag=11):
-    """Holds the newer text columns of the RowsPart that follows, each run-length encoded by `runs_of`."""
+    """The run-length encoded text columns of the next RowsPart that are newer than command version 1."""
 
     columns: list[tuple[bytes, list[str]]]
 
 
 class RefusalsPart(Struct, frozen=True, array_like=True, tag=12):
-    """Holds some failed ids of the current block with their reasons. It replaces FailedPart since version 5."""
+    """Some refused ids of the current block, with their reasons. It replaces FailedPart since snapshot version 5."""
 
     ids: list[str]
     refusals: list[Refusal]
 
 
 class Version4Part(Struct, frozen=True, array_like=True, tag=13):
-    """Holds the position at which command version 4 began, the number of note rows, and the number of open holds."""
+    """The row and account numbers at which command version 4 began, and the counts of NOTE rows and open holds."""
 
     row: int
     account: int
@@ -125,7 +125,7 @@ class Version4Part(Struct, frozen=True, array_like=True, tag=13):
 
 
 class AccountDetailsPart(Struct, frozen=True, array_like=True, tag=14):
-    """Holds the account columns that snapshot version 5 added, for the accounts of the preceding AccountsPart."""
+    """The account columns that snapshot version 5 added, for the accounts of the preceding AccountsPart."""
 
     callers: list[str]
     first_metadata: list[str]
@@ -133,7 +133,7 @@ class AccountDetailsPart(Struct, frozen=True, array_like=True, tag=14):
 
 
 class MetadataPart(Struct, frozen=True, array_like=True, tag=15):
-    """Holds (account number, metadata) pairs for accounts whose metadata has changed since they were opened."""
+    """(account number, metadata) pairs for accounts whose metadata has changed since they were opened."""
 
     pairs: list[tuple[int, str]]
 
@@ -143,44 +143,44 @@ class FailedPart(Struct, frozen=True, array_like=True, tag=4):
 
 
 class StatusesPart(Struct, frozen=True, array_like=True, tag=5):
-    """Holds some statuses of holds. Since version 5, the holds of dropped blocks are omitted, as all are open."""
+    """The statuses of a range of holds, one byte each.
+
+    Since snapshot version 5, holds from dropped blocks have no status here, because a snapshot keeps only the open
+    ones.
+    """
 
     statuses: bytes
 
 
 class RetainedHoldsPart(Struct, frozen=True, array_like=True, tag=6):
-    """Holds some open holds from blocks that have left memory, each with the fields of the snapshot's version."""
+    """Some open holds from blocks that have left memory. Each row has only the fields of the snapshot's version."""
 
     movements: list[LedgerRow]
 
 
 class OpeningPart(Struct, frozen=True, array_like=True, tag=7):
-    """Holds the balances that some accounts had at the snapshot's first segment boundary."""
+    """The balances of a range of accounts at the start of the snapshot's oldest segment of history."""
 
     balances: list[bytes]
 
 
 class FirstLimitsPart(Struct, frozen=True, array_like=True, tag=8):
-    """Holds (account number, original overdraft limit) pairs for accounts whose limit has been changed."""
+    """(account number, original overdraft limit) pairs for accounts whose limit has been changed."""
 
     pairs: list[tuple[int, int]]
 
 
 class ReversedPart(Struct, frozen=True, array_like=True, tag=9):
-    """Holds (row number, refunded amount) pairs. Since version 5 they are derived from the blocks instead."""
+    """(row number, refunded amount) pairs. Snapshots since version 5 omit them, and the loader recomputes them."""
 
     pairs: list[tuple[int, int]]
 
 
 class AccessPart(Struct, frozen=True, array_like=True, tag=10):
-    """Holds some entries of the access list."""
-
     entries: list[Access]
 
 
 class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
-    """Holds some (key, value) pairs of the replicated settings."""
-
     pairs: list[tuple[str, bytes]]
 
 

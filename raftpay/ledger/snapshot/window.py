@@ -1,8 +1,8 @@
 """Manages the window of rows in memory: it closes blocks, divides the history into segments, and frees old blocks.
 
-Blocks and segments end after a command, and only by counting entries, so they end in the same place on every node. Each
-node decides for itself when to drop a segment, which changes no result. The segment's rows are then read from disk, and
-only its open holds stay in memory, because commands need them without delay.
+Blocks and segments end after a command, based only on counts of what they contain, so they end in the same place on
+every node. Each node decides for itself when to drop a segment from memory, which changes no result. The segment's rows
+are then read from disk. Only its open holds stay in memory, because commands need them without delay.
 
 Dropping takes two steps. First the *base*, the row at which balances and histories in memory start, moves past the
 whole segment. The blocks are then freed during the following commands, because freeing a quarter of a million ids at
@@ -25,13 +25,12 @@ from raftpay.ledger.tables.holds import RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.row_store import forget, forget_successors, rows_of
 
-# While account histories hold dropped rows, each command trims this many accounts, plus one for every _ROWS_PER_TRIMMED
-# rows that it added.
+# After segments leave memory, their row numbers are removed gradually from the accounts' lists of rows. Each command
+# cleans up this many accounts, plus one for every _ROWS_PER_TRIMMED rows that it added.
 _TRIMMED_PER_COMMAND: Final = 256
 _ROWS_PER_TRIMMED: Final = 4
-# To bound a segment's memory, it also ends once its metadata reaches this many bytes times `segment_entries`.
+# When deciding whether a segment is full, this many bytes of metadata count like one row. That bounds its memory.
 _METADATA_BYTES_PER_ENTRY: Final = 256
-# This translation table swaps the bytes 0 and 1.
 _INVERTED: Final = bytes((1, 0)) + bytes(range(2, 256))
 
 
@@ -44,13 +43,13 @@ class WindowSizes(Struct, frozen=True):
 
     block_entries: int = 4096
     segment_entries: int = 131_072
-    # Rows, holds and failed ids are numbered from here. Tests and simulations set it above 0, to reach the large
-    # numbers that real clusters have after years.
+    # The number of the first row, the first hold and the first refused id. Tests and simulations set it above 0, to
+    # reach the large numbers that real clusters have after years.
     first_number: int = 0
 
 
 class SegmentBoundary(Struct, frozen=True):
-    """The point where one segment of history ends and the next begins. It is always between two commands and blocks."""
+    """The point where one segment of history ends and the next begins. It is never inside a command or a block."""
 
     # The first five fields count the segments, blocks, rows, failed ids and accounts before this point.
     number: int
@@ -60,7 +59,7 @@ class SegmentBoundary(Struct, frozen=True):
     accounts: int
     # The ledger's time at this point.
     time: int
-    # A copy of the balances of all accounts, which never changes while anything refers to it.
+    # A copy of all accounts' balances at this point. Its arrays are reused only once nothing refers to them.
     balances: BalanceColumns
 
 
@@ -77,8 +76,7 @@ class Segment:
         self._accounts = accounts
 
     def rows(self) -> SegmentRows:
-        """Return the segment's content, ready to be written. This takes a few milliseconds and may run in any
-        thread."""
+        """Return the segment's content, ready to be written. This takes a few milliseconds, in any thread."""
         blocks, accounts = self._blocks, self._accounts
         return SegmentRows(
             number=self.number,
@@ -122,13 +120,12 @@ class RowWindow:
         self._tables = tables
         self._digest = digest
         self.sizes = sizes
-        # Columns for the balances at the next boundary are allocated ahead, one at a time. Allocating takes far longer
-        # than copying, and with a million accounts it would delay a single command too long.
+        # Arrays that are allocated in advance, one at a time, for the copy of all balances at the next segment
+        # boundary. With a million accounts, allocating all of them in one command would delay it too long.
         self._spare_columns: list[array[int]] = []
-        # The balance columns of the last dropped boundary are kept for reuse.
+        # The balance arrays of the segment boundary that was dropped last. They are reused for later boundaries.
         self._dropped: list[array[int]] = []
-        # This list is never empty. Rows before the first boundary may leave memory, and each later boundary ends a
-        # complete segment.
+        # The start of the oldest segment in memory, then the end of each complete segment. The list is never empty.
         self.boundaries = list(boundaries)
         if not boundaries:
             self.boundaries.append(self._new_boundary(number=0, time=0))
@@ -151,7 +148,7 @@ class RowWindow:
         )
 
     def _has_only_posted(self) -> bool:
-        """Return whether only ordinary transfers have been added since the last segment boundary."""
+        """Return whether no account was opened, and no row with a flag was added, since the last segment boundary."""
         transfers, last = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[last.block - transfers.dropped_blocks :]
         return last.accounts == len(self._tables.accounts) and all(block.is_plain for block in blocks)
@@ -209,11 +206,11 @@ class RowWindow:
             self._spare_columns.append(self._free_column())
 
     def _free_column(self) -> "array[int]":
-        """Return a column with one value of any content for each account, reusing a dropped column if possible."""
+        """Return an uninitialised array with one slot per account, reusing an old array if possible."""
         count = len(self._tables.accounts)
         while self._dropped:
-            # A snapshot, a segment or a later boundary may still use the column. It is free only if the list and this
-            # call hold the only two references to it.
+            # Reuse the array only if no snapshot, segment or boundary still refers to it. The two expected references
+            # are the list's and the argument of `getrefcount`.
             is_free = sys.getrefcount(self._dropped[-1]) == 2
             column = self._dropped.pop()
             if is_free:
@@ -239,7 +236,7 @@ class RowWindow:
         return transfers.blocks[begin.block - transfers.dropped_blocks : end.block - transfers.dropped_blocks]
 
     def drop_before(self, number: int) -> None:
-        """Stop reading the segments before `number` from memory. They must already be on disk."""
+        """Read the segments before `number` from disk from now on. They must already be stored there."""
         while self.boundaries[0].number < number:
             assert len(self.boundaries) > 1, f"segment {self.boundaries[0].number} is not complete"
             self._dropped = list(self.boundaries.pop(0).balances)
@@ -248,9 +245,9 @@ class RowWindow:
         self._tables.histories.begin_with(self.boundaries[0].balances)
 
     def _drop_blocks(self, entered: int) -> None:
-        """Free the blocks of dropped segments, four times as fast as new rows arrive.
+        """Free some blocks of segments that are on disk: at least one block, and about four rows per new row.
 
-        At a slower rate, memory would nearly always hold a dropped segment as well as the current one.
+        At a slower rate, memory would nearly always contain an old segment as well as the current one.
         """
         transfers, left = self._tables.transfers, 4 * entered
         while transfers.dropped_blocks < self.boundaries[0].block:
@@ -284,9 +281,9 @@ class RowWindow:
         return self._keep_open(part, part.cells.links[0], part.cells.links[-1] + 1)
 
     def _keep_open(self, part: RetainedPart, first_slot: int, last_slot: int) -> RetainedPart:
-        """Return a copy of the part with only its open holds, and remove all its other rows from the indexes.
+        """Return a copy of `part` with only its open holds, and remove all its other rows from the id indexes.
 
-        The slots of the part's holds lie in [first_slot, last_slot).
+        `first_slot` and `last_slot` give the half-open range of hold numbers that `part` covers.
         """
         is_open = self._tables.pendings.open_among(part.cells)
         is_gone = is_open.translate(_INVERTED)

@@ -1,11 +1,11 @@
 """Takes a snapshot of the ledger's whole state and serialises it. ledger.py calls this module, and loader.py reads the
 result back.
 
-Creating a `LedgerSnapshot` is cheap and happens between two commands. It copies what changes in place (balances,
-guards, limits and the statuses of holds), keeps references to the blocks in memory, and only notes the length of
-append-only columns. `LedgerSnapshot.chunks` serialises it later, possibly in another thread, while the ledger keeps
-applying commands. That is safe because the noted parts no longer change, and the snapshot keeps alive any blocks that
-the ledger drops. Rows that were dropped earlier are not in the snapshot, but in the sealed history on disk.
+Creating a `LedgerSnapshot` is cheap and happens between two commands. It copies the data that changes in place:
+balances, frozen and closed flags, limits and the statuses of holds. For the blocks of rows it keeps references, and for
+append-only columns it keeps only their length. `LedgerSnapshot.chunks` serialises all this later, possibly in another
+thread, while the ledger keeps applying commands. That is safe because the data that was not copied no longer changes.
+Rows that left memory earlier are not in the snapshot, but in the sealed history on disk.
 """
 
 from array import array
@@ -56,8 +56,8 @@ _COPIED: Final = 5
 class SnapshotBuffers:
     """Preallocated buffers into which one snapshot at a time copies the accounts' limits and balances.
 
-    Most of the time to copy 8 MB goes into getting fresh memory from the system. So the buffers grow a little with each
-    command that opens accounts.
+    Allocating a large buffer takes longer than filling it. So the buffers are allocated ahead of time, growing a little
+    with each command that opens accounts.
     """
 
     def __init__(self) -> None:
@@ -65,14 +65,14 @@ class SnapshotBuffers:
         self._is_lent = False
 
     def make_room(self, rows: int) -> None:
-        """Grow the buffers so that each can hold `rows` values."""
         lacking = rows - len(self._arrays[0])
         if lacking > 0:
             for buffer in self._arrays:
                 buffer.frombytes(bytes(lacking * buffer.itemsize))
 
     def lend(self, columns: Sequence["array[int]"]) -> list["array[int]"]:
-        """Return copies of the columns, which the caller owns until `give_back`. A copy may have extra values."""
+        """Return copies of the columns, which the caller may use until `give_back`. They may have extra trailing
+        values."""
         if self._is_lent:
             return [column[:] for column in columns]
         self._is_lent = True
@@ -136,7 +136,7 @@ class LedgerSnapshot:
         self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))
 
     def release(self) -> None:
-        """Give back the buffers, after which `chunks` must not be called. Omitting this call only costs memory."""
+        """Return the borrowed buffers for reuse. `chunks` must not be called afterwards. Calling this is optional."""
         self._buffers.give_back(self._limits_and_balances)
         self._limits_and_balances = []
         self._blocks, self._retained = [], []
@@ -146,7 +146,8 @@ class LedgerSnapshot:
         return map(packed_message, self._messages())
 
     def _messages(self) -> Iterator[Struct]:
-        # The head's version already accounts for the open block. Closed blocks never change, so they are checked now.
+        # Raise the snapshot's version if a full block uses newer columns. The constructor checked only the block that
+        # was being filled; full blocks never change, so their check could wait until now.
         closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
         yield structs.replace(self._head, version=row_version + 1)
@@ -176,7 +177,10 @@ class LedgerSnapshot:
             yield from self._block(block, row_version)
 
     def _retained_holds(self, row_version: int) -> Iterator[RetainedHoldsPart]:
-        """Yield the open holds of dropped blocks. There may be a million, so they are encoded straight from columns."""
+        """Yield the open holds of blocks that have left memory.
+
+        There may be a million of them, so they are encoded straight from their columns, without LedgerRow objects.
+        """
         pendings = PendingTable(0)
         pendings.statuses, pendings.slots = self._statuses, self._slots
         pieces, count = list[bytes](), 0
@@ -226,7 +230,7 @@ class LedgerSnapshot:
 
 
 def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
-    """Encode the rows at these offsets as consecutive msgpack arrays, in the same bytes as LedgerRows."""
+    """Encode the rows at these offsets. The bytes equal the concatenated msgpack of the corresponding LedgerRows."""
     if native.IS_COMPILED:
         return native.sealing.packed_rows(columns, places)
     return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
@@ -238,7 +242,7 @@ def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
 
 
 def _texts(column: list[str], first: int, last: int) -> list[str]:
-    """Return the texts [first, last) of a column for the msgpack encoder, already encoded if compiled code can."""
+    """Return `column[first:last]` as a value for the msgpack encoder. Compiled code returns it already encoded."""
     if native.IS_COMPILED and isinstance(column, native.Texts):
         return cast(list[str], Raw(column.as_msgpack(first, last)))
     return column[first:last]

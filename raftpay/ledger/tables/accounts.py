@@ -3,10 +3,11 @@
 Accounts are stored as a struct of arrays: column[row] belongs to account number `row`, in order of creation. Columns
 are changed in place and never replaced, because other modules keep references to them for speed.
 
-An account's history holds only row numbers, plus the four balances after every CHECKPOINT_ROWS-th row. Balances in
-between are recomputed from the previous checkpoint. That takes 18 bytes per transfer instead of the 64 that all
-balances would. Rows below RowStore.base are *dead*, because they are read from disk. They are trimmed from an active
-account at its next checkpoint, and from idle accounts gradually, because there may be a million of those.
+An account's *history* lists its row numbers, plus a checkpoint of its four balances after every CHECKPOINT_ROWS-th row.
+Other past balances are recomputed from the previous checkpoint. That takes 18 bytes per transfer instead of 64.
+
+Rows below RowStore.base are read from disk, so their numbers are *dead* weight in a history. They are trimmed from an
+active account at its next checkpoint. Idle accounts are trimmed gradually, because there may be a million of them.
 """
 
 import sys
@@ -61,23 +62,23 @@ class Accounts:
     def __init__(self) -> None:
         # Maps an account's id to its number, which is its index in every column.
         self.rows: dict[str, int] = {}
-        # The compiled code's copy of `rows`, which it brings up to date before each use.
+        # A copy of the id index `self.rows` for the compiled code, which updates the copy before each use.
         self.names = native.Names() if native.IS_COMPILED else None
         self.ids: list[str] = []
         self.currencies: list[str] = []
         self.references: list[str] = []
         self.codes = array("H")
         self.flags = array("H")
-        # The bits LIMITS_DEBITS, LIMITS_CREDITS, FROZEN and CLOSED say what to check before money moves. If none is
-        # set, only an overflow can refuse a transfer.
+        # For each account, the bits LIMITS_DEBITS, LIMITS_CREDITS, FROZEN and CLOSED say what a transfer must check. If
+        # no bit is set, only an overflow of the balances can make the account refuse a transfer.
         self.guards = array("B")
         # The current overdraft limit of each account, in minor units.
         self.limits = array("q")
         # The original overdraft limit, by account number, for accounts whose limit an operator has changed.
         self.first_limits: dict[int, int] = {}
         self.created_at = array("q")
-        # `callers` says who opened each account, and `first_rows` how many rows the ledger had then. Before command
-        # version 4 they hold "" and 0.
+        # `callers` says who opened each account, and `first_rows` how many rows the ledger had at that moment. Accounts
+        # from before command version 4 have "" and 0.
         self.callers: list[str] = []
         self.first_rows = array("q")
         # The encoded metadata that each account was opened with.
@@ -86,7 +87,8 @@ class Accounts:
         self.changed_metadata: dict[int, str] = {}
         # The accounts whose metadata has changed since the search index last read it. This is not replicated state.
         self.stale: dict[int, None] = {}
-        # Balances are in minor units. Each lies in 0 ... 2^63-1, and so does each sum of pending and posted.
+        # Balances are in minor units, from 0 to 2^63-1. Pending plus posted debits, or credits, also stay in that
+        # range.
         self.debits_pending = array("q")
         self.debits_posted = array("q")
         self.credits_pending = array("q")
@@ -118,7 +120,7 @@ class Accounts:
         return row
 
     def roll_back(self) -> None:
-        """Undo the last `add`. The account has no transfers yet, because a chain of accounts contains only accounts."""
+        """Undo the last `add`, when a linked chain of accounts fails. The account cannot have any transfers yet."""
         assert not any(balances[-1] for balances in self.balance_columns())
         del self.rows[self.ids.pop()]
         for column in (self.currencies, self.references, self.callers, self.first_metadata):
@@ -167,10 +169,10 @@ class Accounts:
 
 
 CHECKPOINT_ROWS: Final = 32
-# Idle accounts are trimmed only once per this many drops of segments, because a pass over all accounts costs more than
-# keeping a few segments' worth of old row numbers.
+# Old row numbers are removed from all accounts only once per this many drops of segments from memory. A pass over all
+# accounts costs more than keeping the old numbers a little longer.
 _MOVES_PER_TRIM: Final = 8
-# A mask tests for a multiple at half the cost of a division, and the hot path does that twice per transfer.
+# `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost, and is computed twice per transfer.
 CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
 
 _NO_BALANCES: Final[Balances] = (0, 0, 0, 0)
@@ -184,16 +186,17 @@ class AccountHistories:
     def __init__(self, accounts: Accounts, transfers: RowStore) -> None:
         self._accounts = accounts
         self._transfers = transfers
-        # The row numbers of each account, ascending. They may begin with dropped rows that are not trimmed yet.
+        # For each account, the ascending numbers of the rows that touched it. The first few may have left memory.
         self.rows: list[array[int]] = []
-        # The balances of all accounts before the first row that is read from memory. Accounts beyond the end of these
-        # columns were opened later. The columns are replaced, never changed.
+        # The balances of all accounts just before the oldest row that is read from memory. Accounts that were opened
+        # later have no entry. These arrays are shared, so they are replaced and never changed in place.
         self.opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
-        # For each account, its four balances after entry 32, 64, ... of `rows`, concatenated.
+        # For each account, a flat array of its four balances after its 32nd, 64th, ... row in `self.rows`.
         self.checkpoints: dict[int, array[int]] = {}
-        # How many accounts the current trimming pass has yet to visit, from `_next_trimmed` on, wrapping around.
+        # How many accounts the current pass that removes old row numbers has yet to visit. The pass continues at
+        # `_next_trimmed` and wraps around.
         self.untrimmed = 0
-        # How often segments have been dropped since the last trimming pass began.
+        # How many times segments have left memory since the last pass that removes old row numbers began.
         self._moves = 0
         self._next_trimmed = 0
 
@@ -216,14 +219,14 @@ class AccountHistories:
             self.checkpoint(credit)
 
     def checkpoint(self, account: int) -> None:
-        """Trim the account's dropped rows, and store its current balances as a checkpoint.
+        """Remove the account's rows that have left memory, and store its current balances as a checkpoint.
 
         This is called when the account's row count reaches a multiple of CHECKPOINT_ROWS. No checkpoint is stored if
-        the count is no longer a multiple after trimming.
+        the count is no longer a multiple after the removal.
         """
         dead = self.first_live(account)
         if dead and len(self.rows[account]) == CHECKPOINT_ROWS:
-            # The account has no checkpoint yet whose position would shift, so all dropped rows can be removed.
+            # The account has no checkpoint that must stay aligned with its rows, so remove all the old rows.
             del self.rows[account][:dead]
             return
         if dead:
@@ -236,7 +239,7 @@ class AccountHistories:
             self.checkpoints[account] = balances
 
     def roll_back(self, account: int) -> None:
-        """Undo the last `add` for one of its two accounts."""
+        """Remove the account's last row. To undo `add`, call this for both accounts of the row."""
         rows = self.rows[account]
         if not len(rows) & CHECKPOINT_MASK:
             del self.checkpoints[account][-4:]
@@ -264,7 +267,7 @@ class AccountHistories:
     # Trimming rows that have left memory.
 
     def begin_with(self, opening: BalanceColumns) -> None:
-        """Start all histories from these balances, which the accounts had after the last dropped segment."""
+        """Set the balances from which the histories in memory start: those after the last segment that left memory."""
         self.opening = opening
         self._moves += 1
         if self._moves == _MOVES_PER_TRIM:
@@ -283,7 +286,10 @@ class AccountHistories:
         self._next_trimmed = end
 
     def _trim_account(self, account: int, dead: int) -> None:
-        """Remove the account's first `dead` rows, rounded down to whole checkpoints unless that is all its rows."""
+        """Remove up to `dead` of the account's oldest rows.
+
+        Unless all rows go, only a multiple of CHECKPOINT_ROWS is removed, so that the checkpoints stay aligned.
+        """
         rows = self.rows[account]
         cut = dead if dead == len(rows) else dead & ~CHECKPOINT_MASK
         if cut:
@@ -311,9 +317,9 @@ class AccountHistories:
         return end - 1 if end > first else None
 
     def _sort_time(self, account: int, position: int) -> int:
-        """Return the smallest timestamp at or after this position, which always ascends, as a binary search needs.
+        """Return a key for a binary search by time: the smallest timestamp of the account's rows from `position` on.
 
-        It differs from the row's own timestamp only if a transfer was imported with a date before an existing expiry.
+        The key equals the row's own timestamp, unless a transfer was imported with a time before an existing expiry.
         """
         transfers, rows = self._transfers, self.rows[account]
         block = transfers.block_of(rows[position])
@@ -326,7 +332,8 @@ class AccountHistories:
         return timestamp
 
     def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
-        """Return the account's balances after the rows at these ascending positions of its history in memory."""
+        """Return the account's balances after each of the given rows. `positions` are ascending indexes into
+        its rows."""
         rows, checkpoints = self.rows[account], self.checkpoints.get(account)
         answers: list[Balances] = []
         balances, done = self._opening_of(account), self.first_live(account)

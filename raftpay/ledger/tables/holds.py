@@ -1,4 +1,4 @@
-"""Tracks holds (pending transfers): the status of each, which expires next, and the open holds of blocks that have left
+"""Tracks holds (pending transfers): their statuses, their order of expiry, and the open holds of blocks that have left
 memory. ledger_tables.py opens and ends holds, and moves the balances.
 
 Holds are numbered in order of creation, and a hold's number is called its *slot*.
@@ -27,8 +27,8 @@ VOIDED: Final = 2
 EXPIRED: Final = 3
 STATUS_NAMES: Final[tuple[PendingStatus, ...]] = ("pending", "posted", "voided", "expired")
 
-# Ended holds stay in the expiry heap until they reach the top. The heap is rebuilt when its size exceeds twice the
-# number of open holds by this margin.
+# Ended holds stay in the expiry heap until they reach the top. To bound that waste, the heap is rebuilt when it has
+# more than 2 * open holds + _STALE_SLACK entries.
 _STALE_SLACK: Final = 1024
 
 
@@ -71,8 +71,7 @@ class Deadlines:
         heappush(self._heap, (at, slot))
 
     def roll_back(self, slot: int) -> None:
-        """Undo the last `add`, which added `slot`. That entry lies on the path from the heap's last leaf to its
-        root."""
+        """Undo the last `add`, which added the hold `slot`, by reversing the swaps that `heappush` made."""
         heap = self._heap
         moved, place = heap.pop(), len(heap)
         while moved[1] != slot:
@@ -81,16 +80,16 @@ class Deadlines:
             moved, heap[place] = heap[place], moved
 
     def first(self) -> tuple[int, int] | None:
-        """Return (deadline, slot) of the open hold that expires next, or None.
+        """Return (deadline, hold number) of the open hold that expires next, or None.
 
-        This discards ended holds, so it must not be called while a linked chain could still roll back.
+        Call this only outside a linked chain. It removes ended holds from the heap, and a rollback could reopen one.
         """
         while self._heap and not self._is_open(self._heap[0]):
             heappop(self._heap)
         return self._heap[0] if self._heap else None
 
     def due(self, time: int) -> list[tuple[int, int]]:
-        """Return (deadline, slot) of every open hold that is due at `time`, earliest first."""
+        """Return (deadline, hold number) of every open hold that is due at `time`, earliest first."""
         return sorted(entry for entry in self._heap if entry[0] <= time and self._is_open(entry))
 
     def drop_ended(self) -> None:
@@ -103,22 +102,25 @@ class Deadlines:
 
 
 class PendingTable:
-    """Holds the status and the deadline of each hold, by its slot number.
+    """Stores the status and the deadline of each hold, by the hold's number (its slot).
 
-    Since command version 4, a status leaves memory with its row, and is then derived from the row that ended the hold
-    (RowHistory.statuses). Before that version, all statuses are part of the digest and stay in memory.
+    Since command version 4, the status of an ended hold leaves memory together with the hold's row. RowHistory.statuses
+    then derives it from the post, void or expiry. Before that version, all statuses are in the digest and stay in
+    memory.
     """
 
     __slots__ = ("deadlines", "empty_holds", "open_count", "prefetched", "slots", "statuses")
 
     def __init__(self, first_slot: int) -> None:
-        # `statuses` has an entry for each hold in memory, which changes once, from PENDING_OPEN to its final value.
-        # `slots` says which holds those are: each listed slot, ascending, and every slot from the last listed one on.
+        # `statuses` has one entry per hold in memory. An entry changes once, from PENDING_OPEN to its final value.
+        # `slots` gives the hold numbers of the first entries, ascending. The remaining entries are numbered
+        # consecutively after the last of those.
         self.statuses, self.slots = array("B"), array("q", [first_slot])
-        # The statuses, by slot, of the holds that the current command names and that have left memory.
+        # The statuses, by hold number, that were read from disk because the current command names those holds.
         self.prefetched: dict[int, int] = {}
         self.open_count = 0
-        # Counts each account's open holds of amount 0. They appear in no balance, but they can still be raised.
+        # Counts each account's open holds of amount 0. No balance shows them, but they prevent a permanent closure of
+        # the account, because they can still be raised.
         self.empty_holds: dict[int, int] = {}
         # The expiry queue contains every open hold that has a timeout.
         self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, self.slots)
@@ -137,7 +139,6 @@ class PendingTable:
         return slot
 
     def roll_back_open(self, pending: LedgerRow) -> None:
-        """Undo the last call of `open`."""
         status = self.statuses.pop()
         assert status == PENDING_OPEN
         if pending.timeout_s:
@@ -150,13 +151,13 @@ class PendingTable:
         self.open_count -= 1
 
     def roll_back_end(self, slot: int) -> None:
-        """Reopen a hold whose post or void is rolled back. Its deadline is still queued, as no chain removes one."""
+        """Reopen a hold whose post or void is rolled back. Its deadline is still in the expiry queue."""
         assert self.status(slot) in (POSTED, VOIDED)
         self.statuses[place_of(self.slots, slot)] = PENDING_OPEN
         self.open_count += 1
 
     def count_empty_hold(self, debit: int, credit: int, step: int) -> None:
-        """Record that a hold of amount 0 between these accounts has opened (1) or ended (-1)."""
+        """Record that a hold of amount 0 between these accounts has opened (`step` is 1) or ended (`step` is -1)."""
         for account in (debit, credit):
             if count := self.empty_holds.pop(account, 0) + step:
                 self.empty_holds[account] = count
@@ -175,7 +176,7 @@ class PendingTable:
         return self.try_status(slot) == PENDING_OPEN
 
     def open_slots(self, last: int) -> Iterator[int]:
-        """Yield the slots of the open holds below `last`. This works only while no status has left memory."""
+        """Yield the numbers of the open holds below `last`. Call this only if all statuses are still in memory."""
         statuses = self.statuses[: last - self.slots[0]].tobytes()
         place = statuses.find(PENDING_OPEN)
         while place >= 0:
@@ -183,9 +184,10 @@ class PendingTable:
             place = statuses.find(PENDING_OPEN, place + 1)
 
     def keep(self, first: int, last: int, kept: "array[int]", statuses: bytes) -> None:
-        """Drop the statuses of the slots [first, last) from memory, except those in `kept`, which get `statuses`.
+        """Drop the statuses of the holds numbered [first, last) from memory, except for the holds listed in `kept`.
 
-        All slots before `first` must already be listed individually in `self.slots`.
+        `statuses` has the status of each kept hold. Each hold before `first` that is still in memory must already have
+        its own entry in `self.slots`.
         """
         start, dense = bisect_left(self.slots, first), self.slots[-1]
         if last > dense:
@@ -215,7 +217,10 @@ class PendingTable:
 
 
 class RetainedPart:
-    """The holds that are kept from one dropped block. Their row numbers (`rows`) and slots (`cells.links`) ascend."""
+    """The holds that stay in memory after their block was dropped, in order of row number.
+
+    `rows` has their row numbers, and `cells.links` their hold numbers.
+    """
 
     __slots__ = ("cells", "rows")
 
@@ -230,7 +235,6 @@ class RetainedPart:
         return self.cells.at(place, self.rows[place])
 
     def only(self, is_kept: Sequence[int]) -> "RetainedPart":
-        """Return a copy with only the holds whose entry in `is_kept` is 1."""
         return RetainedPart(selected(self.rows, is_kept), self.cells.only(is_kept))
 
 
@@ -240,23 +244,25 @@ class RetainedHolds:
     __slots__ = ("_open_counts", "_parts", "first_rows", "first_slots", "shrinks", "thinned")
 
     def __init__(self) -> None:
-        # The parts are in row order, and none is empty.
+        # There is one part per dropped block that has open holds, in row order.
         self._parts: list[RetainedPart] = []
         # How many holds of each part are still open.
         self._open_counts: list[int] = []
-        # These are the first row and slot that each part had when it was added. They are used for binary search.
+        # The first row number and first hold number that each part had when it was added, for binary search.
         self.first_rows: list[int] = []
         self.first_slots: list[int] = []
         # The indexes of the parts in which holds have ended since the last `shrink`.
         self.thinned: set[int] = set()
-        # Counts how often a part has lost rows, so that a suspended query can notice it.
+        # Counts how often ended holds were removed from a part, so that a suspended query notices that rows left
+        # memory.
         self.shrinks = 0
 
     def __bool__(self) -> bool:
         return bool(self._parts)
 
     def parts(self) -> list[RetainedPart]:
-        """Return all parts. A part never changes, but some of its holds may have ended."""
+        """Return the retained holds, as one immutable part per dropped block. Some of the holds may have ended
+        since."""
         return self._parts[:]
 
     def part(self, number: int) -> RetainedPart:
@@ -289,13 +295,16 @@ class RetainedHolds:
         return part.ledger_row(place)
 
     def note_ended(self, slot: int, count: int) -> None:
-        """Record that `count` holds have ended in the part that contains `slot`. A rollback passes a negative count."""
+        """Record that `count` holds have ended in the part with the hold number `slot`. A rollback passes -1."""
         number = bisect_right(self.first_slots, slot) - 1
         self._open_counts[number] -= count
         self.thinned.add(number)
 
     def shrink(self, keep_open: Callable[[RetainedPart], RetainedPart]) -> None:
-        """Replace each part in which at least half the holds have ended by `keep_open(part)`. Call between commands."""
+        """Free ended holds: replace each part by `keep_open(part)` if at least half its holds have ended.
+
+        Call this only between commands.
+        """
         for number in sorted(self.thinned, reverse=True):
             if 2 * self._open_counts[number] > len(self._parts[number]):
                 continue

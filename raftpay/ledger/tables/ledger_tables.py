@@ -1,8 +1,8 @@
 """`LedgerTables`, which owns all tables of the ledger and is the only Python code that moves balances.
 
-The modules in rules/ decide, and then call this one, which refuses nothing. `enter` runs after every check has passed.
-`roll_back_to` is its exact inverse, in reverse order, so the rows themselves are the undo log of a linked chain.
-native/applying_rows.pxi makes the same changes to the same tables in compiled code.
+The modules in rules/ make all checks, and then call `enter`, which adds a row and never refuses. `roll_back_to` undoes
+rows in reverse order, so a linked chain needs no separate undo log. native/applying_rows.pxi makes the same changes to
+the same tables in compiled code.
 """
 
 from collections.abc import Callable
@@ -89,14 +89,15 @@ class LedgerTables:
         self.transfers = RowStore(first_number)
         self.histories = AccountHistories(self.accounts, self.transfers)
         self.pendings = PendingTable(first_number)
-        # The transfer ids that refusals have used up, with the reasons. Only the ids of the blocks in memory are here,
-        # and older ones that were prefetched for the current command.
+        # The transfer ids that were refused and can never be used again, with the reasons. This covers only the blocks
+        # in memory, plus any older ids that were read from disk for the current command.
         self.failed_ids: dict[str, Refusal] = {}
         # The sum of all amounts ever transferred. Snapshots store it.
         self.volume = 0
-        # This is None until the first command of version 4. Until then, only what older releases store is stored.
+        # The position at which the first command of version 4 was applied, or None before that. While it is None, the
+        # ledger stores nothing that older releases do not store.
         self.v4_start: Version4Start | None = None
-        # After the first command of version 4, hold statuses and refunded amounts leave memory with their rows.
+        # Whether hold statuses and refunded amounts leave memory with their rows. Command version 4 turns this on.
         self.evicts_outcomes = False
         # These describe the request being applied: who sent it, the account prefix that the sender is limited to, and
         # the transaction whose legs are being added. Each is "" if there is none.
@@ -105,7 +106,7 @@ class LedgerTables:
         self.on_progress: list[Callable[[], None]] = []
 
     def step(self) -> None:
-        """Count one unit of work, and periodically report progress. The count is not replicated state."""
+        """Count one unit of work, and periodically call the `on_progress` listeners. The count is not replicated."""
         self.steps += 1
         if not self.steps % _STEPS_PER_PROGRESS:
             self.report_progress()
@@ -115,8 +116,7 @@ class LedgerTables:
             listener()
 
     def begin_request(self, caller: str) -> None:
-        """Set the caller whose request is applied next, and look up the account prefix that the caller is
-        limited to."""
+        """Set the caller of the next request, and the account prefix that this caller is limited to."""
         self.caller = "" if self.v4_start is None else caller
         entry = self.access.get(self.caller)
         self.prefix = "" if entry is None else entry.accounts
@@ -131,20 +131,21 @@ class LedgerTables:
         return _USES_CARDS in self.settings.values
 
     def use_cards(self) -> None:
-        """Record permanently that a feature of CARDS_VERSION is in use.
+        """Record permanently that a feature of CARDS_VERSION, such as a value date, is in use.
 
-        Storing a setting prevents a downgrade to a version whose nodes would misread the rows.
+        Older nodes would misread the rows. The record is a setting, and any setting prevents a downgrade to those
+        nodes.
         """
         if not self.uses_cards:
             self.settings.put(_USES_CARDS, b"yes")
 
     @property
     def required_version(self) -> int:
-        """Return the oldest command version whose rules can handle this state, or 0 if none was required."""
+        """Return the highest command version that was ever passed to `require_version`, or 0."""
         return int(self.settings.values.get(_VERSION_MIN, 0))
 
     def require_version(self, version: int) -> None:
-        """Record that the rules of older command versions would misread this state. A rollback does not undo it."""
+        """Forbid commands older than `version`, whose rules would misread this state. A rollback does not undo this."""
         if version > self.required_version:
             self.settings.put(_VERSION_MIN, b"%d" % version)
 
@@ -154,13 +155,15 @@ class LedgerTables:
         self.histories.open_account()
 
     def roll_back_accounts_to(self, count: int) -> None:
-        """Remove every account that was opened after the first `count` accounts."""
         while len(self.accounts) > count:
             self.accounts.roll_back()
             self.histories.roll_back_account()
 
     def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
-        """Use up a refused id, so that it can never succeed. `place` is the failed leg or condition, from 1."""
+        """Record a refused id, so that it can never succeed later.
+
+        For a transaction, `place` is the number of the leg or condition that failed, counted from 1.
+        """
         if transfer_id not in self.failed_ids:
             refusal = NO_REFUSAL if self.v4_start is None else Refusal(int(result), place, self.caller)
             self.failed_ids[transfer_id] = refusal
@@ -183,7 +186,7 @@ class LedgerTables:
         """Add the row of a transfer that has passed all checks, or of an expiry, and move the balances. Cannot fail.
 
         `debit` and `credit` are account numbers, and `amount` is what actually moves. `target` is the transfer being
-        posted, voided, reversed or expired, or the hold that this row continues. LedgerRow describes the other fields.
+        posted, voided, reversed or expired. If the new row reserves the rest of a hold, `target` is that hold.
         """
         transfers, accounts, flags = self.transfers, self.accounts, event.flags & ~TAKE_REST
         block = transfers.open
@@ -252,9 +255,9 @@ class LedgerTables:
     def note(
         self, kind: NoteKind, account: int, found: NoteDetails, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
     ) -> None:
-        """Add a note row, which moves no money and is never rolled back.
+        """Add a NOTE row, which records an account change or a transaction. It moves no money and is never rolled back.
 
-        For the note of a transaction, `of` is the transaction's id and the row number of its first leg.
+        For a transaction, `of` is the transaction's id and the row number of its first leg.
         """
         transfers, (id_, link) = self.transfers, of
         row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
@@ -271,7 +274,7 @@ class LedgerTables:
             transfers.expiries += 1
             transfers.last_expiry_at = timestamp
         else:
-            # Timestamps can be equal only for audit events, the legs of a transaction, and rows that continue a hold.
+            # Timestamps never fall. Equal ones occur for audit events, legs, and rows that reserve the rest of a hold.
             assert timestamp >= transfers.last_timestamp
             transfers.rows[id_] = row
             transfers.last_timestamp = timestamp
@@ -279,7 +282,10 @@ class LedgerTables:
                 transfers.is_out_of_order = True
 
     def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None) -> int:
-        """Open or end a hold, or count a refund, as the new row's flags require. Return the row's `link` value."""
+        """Open or end a hold, or count a refund, as the new row's flags require.
+
+        Returns the row's `link`: the number of the new hold, or else the row number of the target.
+        """
         transfers = self.transfers
         if flags & PENDING:
             transfers.open.pending_rows.append(row)

@@ -1,12 +1,12 @@
 """Tracks how much of each transfer its reversals have refunded.
 
-Since command version 4 only the reversals in memory count here, and the others are prefetched from disk when needed.
-Before that version there is one entry per transfer ever reversed, and copying a million entries for a snapshot would
-block the node for too long. So the entries are kept in parts, which a snapshot shares and which are copied on write.
+Since command version 4, this table counts only the reversals in memory. The others are read from disk when needed.
+Before that version, it has an entry for every transfer that was ever reversed. Copying a million entries for a snapshot
+would block the node too long, so the entries are kept in copy-on-write parts that a snapshot can share.
 
-A reversal can be reversed in turn. So the *net* refund of a transfer is the sum of its reversals, minus the sum of
-their reversals, plus the sum of the reversals of those, and so on. It follows from the rows alone, whichever command
-version added them, so neither snapshots nor digests store it.
+A reversal can be reversed in turn. The *net* refund of a transfer is the sum of its reversals, minus the sum of their
+reversals, plus the sum of the reversals of those, and so on. The net refund can always be derived from the rows, so
+neither snapshots nor digests store it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,12 +15,12 @@ from typing import Final
 
 from raftpay.ledger.row import REVERSAL, RowBlock
 
-# Each copy-on-write part covers this many rows. Copying a full part takes a few tenths of a millisecond.
+# The refunded amounts are kept in copy-on-write parts of this many rows. Copying one takes under a millisecond.
 _PART_ROWS: Final = 1 << 14
-# At most this many levels of reversals of reversals count towards a net refund, which bounds the work. The number is
-# odd, so ignoring deeper levels can only overstate a refund, and no payment is refunded beyond its amount.
+# A reversal can itself be reversed, and so on. To bound the work, only this many levels count towards a net refund. The
+# number must be odd, so that ignoring deeper levels can only overstate a refund and never permits too large a refund.
 LEVELS_MAX: Final = 15
-# After this many new entries in `reversed_refunds`, the entries for rows that have left memory are discarded.
+# The `reversed_refunds` cache may grow by this many entries before those of rows that have left memory are evicted.
 _CACHED_MAX: Final = 65_536
 
 AmountsByRow = dict[int, int]
@@ -32,16 +32,16 @@ class ReversedAmounts:
     __slots__ = ("_parts", "_shared", "_trim_at", "prefetched", "reversed_refund_changes", "reversed_refunds")
 
     def __init__(self) -> None:
-        # The entries are grouped by row // _PART_ROWS.
+        # The refunded amounts by row number, split into parts that are keyed by `row // _PART_ROWS`.
         self._parts: dict[int, AmountsByRow] = {}
         # A snapshot refers to the parts with these numbers, so they must be copied before they change.
         self._shared: set[int] = set()
-        # For the rows that the current command names, this has the amounts that reversals on disk have refunded.
+        # For each transfer that the current command names, the amount that was refunded by reversals now on disk.
         self.prefetched: dict[int, int] = {}
-        # For each row, this has how much of its refunds was reversed in turn. A row in memory or prefetched has 0 if it
-        # is missing. For other rows this is a cache, which every new reversal keeps up to date.
+        # For each row, how much of its refunds was itself reversed. A missing entry means 0 if the row is in memory or
+        # prefetched, and means "unknown" otherwise. Every new reversal keeps the existing entries up to date.
         self.reversed_refunds: dict[int, int] = {}
-        # A suspended query compares this counter to learn whether an amount that it has read is still current.
+        # Counts the changes to `reversed_refunds`, so that a suspended query can tell whether its result is outdated.
         self.reversed_refund_changes = 0
         self._trim_at = _CACHED_MAX
 
@@ -60,7 +60,7 @@ class ReversedAmounts:
         self.reversed_refund_changes += 1
 
     def cache_reversed_refunds(self, row: int, amount: int, *, changes: int) -> None:
-        """Cache an amount read from disk, unless the cache is full or a refund has been reversed in the meantime.
+        """Cache in `reversed_refunds` an amount that was read from disk, unless it is outdated or the cache is full.
 
         `changes` is the value that `reversed_refund_changes` had when the read began.
         """
@@ -68,7 +68,10 @@ class ReversedAmounts:
             self.reversed_refunds[row] = amount
 
     def trim_reversed_refunds(self, first_in_memory: int) -> None:
-        """Evict the rows that have left memory if the cache is full. No rows may be prefetched at that moment."""
+        """If the `reversed_refunds` cache is full, evict the rows that have left memory.
+
+        Call this only while no rows are prefetched, because prefetched rows rely on their entries.
+        """
         if len(self.reversed_refunds) >= self._trim_at:
             self.reversed_refunds = {
                 row: amount for row, amount in self.reversed_refunds.items() if row >= first_in_memory
@@ -86,7 +89,7 @@ class ReversedAmounts:
         if total:
             part[row] = total
         else:
-            part.pop(row, None)  # The row may have no entry, because a reversal of amount 0 leaves none.
+            part.pop(row, None)  # The entry may be missing, because a reversal of amount 0 creates none.
             if not part:
                 del self._parts[row // _PART_ROWS]
 
@@ -113,11 +116,10 @@ class ReversedAmounts:
         return self._parts.setdefault(number, {})
 
     def shared_parts(self) -> list[AmountsByRow]:
-        """Return all parts for a snapshot. They will not change, because a later write copies its part first."""
+        """Return the refunded amounts for a snapshot, as copy-on-write parts that later writes will not change."""
         self._shared = set(self._parts)
         return list(self._parts.values())
 
 
 def entries_of(parts: Sequence[AmountsByRow]) -> Iterator[tuple[int, int]]:
-    """Yield the (row number, refunded amount) pairs of all the parts."""
     return chain.from_iterable(part.items() for part in parts)

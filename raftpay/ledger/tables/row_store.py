@@ -29,12 +29,14 @@ if native.IS_COMPILED:
 
 
 def id_rows(id_of: Callable[[int], str]) -> MutableMapping[str, int]:
-    """Return an empty mapping from ids to row numbers. The compiled one stores only hashes, so it needs `id_of`."""
+    """Return an empty mapping from ids to row numbers.
+
+    The compiled mapping stores only hashes of ids, and calls `id_of(row)` to get the id of a row.
+    """
     return _CompiledRows(id_of) if native.IS_COMPILED else {}
 
 
 def rows_of(block: RowBlock) -> "array[int]":
-    """Return the row numbers of all rows in the block."""
     if native.IS_COMPILED:
         return native.applying.row_numbers(block.first, block.end)
     return array("q", range(block.first, block.end))
@@ -49,7 +51,7 @@ def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]"
 
 
 def forget_successors(newest: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
-    """Remove from the index `newest` each hold whose newest row is among the row numbers in `numbers`."""
+    """Remove holds from the index `newest` if their newest row is one of these rows, given by `ids` and `numbers`."""
     if native.IS_COMPILED and isinstance(newest, native.IdRows):
         newest.forget_successors(ids, numbers)
         return
@@ -67,7 +69,7 @@ def remember(rows: MutableMapping[str, int], block: RowBlock) -> int:
 
 
 class _Ids:
-    """Finds the id of a row in memory, for the compiled id index. It shares its three fields with the RowStore."""
+    """Looks up the id of a row in memory, for the compiled id index. The RowStore shares these three fields."""
 
     __slots__ = ("blocks", "firsts", "retained")
 
@@ -84,7 +86,7 @@ class _Ids:
 
 
 class RowStore:
-    """Holds the blocks of rows in memory, the open holds of dropped blocks, and the indexes that find a row by id."""
+    """Stores the blocks of rows in memory, the open holds of dropped blocks, and the indexes that find a row by id."""
 
     __slots__ = (
         "base",
@@ -111,28 +113,29 @@ class RowStore:
 
     def __init__(self, first_number: int) -> None:
         ids = _Ids()
-        # There is always at least one block, oldest first. `firsts` has the first row number of each block.
+        # `blocks` is ordered oldest first and is never empty. `firsts` has the first row number of each block.
         self.blocks, self.firsts, self.retained = ids.blocks, ids.firsts, ids.retained
-        # The slot number of the first hold in each block.
+        # For each block, the number of its first hold, counted over all holds of the ledger.
         self.first_slots: list[int] = []
         self.begin_with([RowBlock(first_number, first_number, first_number)], dropped_blocks=0)
-        # Rows, slots and failed ids are numbered from here (see WindowSizes).
+        # The number of the ledger's first row, first hold and first refused id. It is 0 except in tests and
+        # simulations.
         self.first_number = first_number
-        # Rows below the base are read from disk, even if their block is still in memory.
+        # Queries read the rows below this row number from disk, even if their block is still in memory.
         self.base = first_number
-        # The number of segments below the base.
+        # The number of history segments before the row `self.base`.
         self.base_segment = 0
         # Maps the id of each transfer in memory to its row number.
         self.rows = id_rows(ids.of_row)
         # Maps the id of an adjusted or partly captured hold to its newest row, while that row is in memory.
         self.newest = id_rows(lambda row: hold_id(ids.of_row(row)))
-        # These three hold rows from disk that the current command needs, by id: the newest rows of holds, the transfers
-        # that it names, and the legs of the transactions that it reverses.
+        # These three dicts keep the rows from disk that the current command needs, by id: the newest rows of changed
+        # holds, the transfers that the command names, and the legs of the transactions that it reverses.
         self.prefetched_newest: dict[str, LedgerRow] = {}
         self.prefetched: dict[str, LedgerRow] = {}
         self.prefetched_legs: dict[str, list[LedgerRow]] = {}
         self.reversed_amounts = ReversedAmounts()
-        # These count how many of all rows ever added are expiries and notes rather than transfers.
+        # How many of the ledger's rows, in memory or on disk, are expiries and NOTE rows rather than transfers.
         self.expiries = self.notes = 0
         # These are the timestamps of the last transfer and the last expiry. An imported transfer must be later.
         self.last_timestamp = 0
@@ -185,12 +188,13 @@ class RowStore:
         return block.ledger_row(row - block.first)
 
     def find(self, transfer_id: str) -> LedgerRow | None:
-        """Return the transfer, or the note of a transaction, with this id if it is in memory or prefetched."""
+        """Return the row of the transfer or transaction with this id, if it is in memory or was prefetched from
+        disk."""
         row = self.rows.get(transfer_id)
         return self.prefetched.get(transfer_id) if row is None else self.ledger_row(row)
 
     def newest_successor(self, hold: str) -> LedgerRow | None:
-        """Return the newest row that continues this hold, or None if there is none in memory."""
+        """Return the newest row of an adjusted or partly captured hold, or None if memory has no such row."""
         row = self.newest.get(hold)
         return None if row is None else self.ledger_row(row)
 
@@ -205,10 +209,10 @@ class RowStore:
         return [self.ledger_row(row) for row in range(note.link, note.row)]
 
     def ancestors(self, row: LedgerRow) -> Iterator[LedgerRow]:
-        """Yield the transfer that `row` reverses, then the transfer that this one reverses, and so on.
+        """If `row` is a reversal, yield its target. If that is a reversal too, yield its target, and so on.
 
-        Reversing `row` changes the net refunds of exactly these transfers. They are all available if the current
-        command reverses `row`. Otherwise the sequence ends at the first transfer that has left memory.
+        Reversing `row` changes the net refunds of exactly these transfers. The sequence stops early at a transfer that
+        is neither in memory nor prefetched. That cannot happen if the current command reverses `row`.
         """
         for _ in range(LEVELS_MAX - 1):
             if not row.flags & REVERSAL or (target := self.find(row.target_id)) is None:
@@ -217,21 +221,22 @@ class RowStore:
             yield row
 
     def count_reversed_refund(self, target: LedgerRow, amount: int) -> None:
-        """Update the net refunds of the transfers behind `target` after `target` was reversed by `amount`.
+        """Update the net refunds of the transfers in `ancestors(target)`, because `target` was reversed by `amount`.
 
-        A negative amount rolls that back.
+        A negative amount undoes the update.
         """
         for ancestor in self.ancestors(target):
             self.reversed_amounts.add_reversed_refund(ancestor.row, amount)
             amount = -amount
 
     def note_ended(self, pending: LedgerRow, count: int) -> None:
-        """Report that a hold has ended (`count` is 1) or was reopened (-1), so that retained holds can be freed."""
+        """Record that a hold has ended (`count` is 1) or was reopened (-1), so that old ended holds can leave
+        memory."""
         if pending.row < self.firsts[0]:
             self.retained.note_ended(pending.link, count)
 
     def open_pending(self, slot: int) -> LedgerRow:
-        """Return the row of the open hold with this slot number."""
+        """Return the row of the open hold with this hold number."""
         if slot < self.first_slots[0]:
             return self.retained.of_slot(slot)
         block = self.blocks[bisect_right(self.first_slots, slot) - 1]

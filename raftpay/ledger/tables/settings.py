@@ -5,10 +5,10 @@ Settings are part of the state, so they are in snapshots, digests and backups. A
 an audit event carries it (rules/admin_actions.py). A key has the form `KIND/NAME`, and the server package decides who
 may write which kind.
 
-Since command version 6, settings also record which value dates a replay had to drop, so that a retry of such a transfer
-still gets EXISTS. A row has no column for the date that its sender asked for. So one setting for each dropped date
-holds the timestamps of the first and the last transfer that lost it. Any transfer without a value date between those
-two matches that date, which keeps the state small however many transfers were moved.
+Since command version 6, settings also record the value dates that a replay had to drop, so that a retry with the
+original date still gets EXISTS. There is one setting per dropped date, with the timestamps of the first and the last
+transfer that lost this date. Any transfer in that time range without a value date is taken to match the date. That
+keeps the state small however many transfers were affected.
 """
 
 from collections import Counter
@@ -28,16 +28,17 @@ class SettingsTable:
     """Holds the replicated settings, enforces their limits, and keeps their digest up to date."""
 
     def __init__(self) -> None:
-        # No value is empty. Change this dict only through `change` and `put`.
+        # The settings by key. No value is empty. Change this dict only through `change` and `put`.
         self.values: dict[str, bytes] = {}
-        # Each kind of setting has its own limit, so that whoever may write one kind cannot crowd out another.
+        # The number of settings of each kind, which is the part of a key before "/". Each kind is limited separately,
+        # so that one kind cannot crowd out the others.
         self._counts: Counter[str] = Counter()
-        # This is the XOR of the hashes of all pairs, so that the digest taken each second need not read them all.
+        # The XOR of the hashes of all (key, value) pairs. It is updated on each change, so that a digest is cheap.
         self._hash = 0
 
     @property
     def digest(self) -> bytes:
-        """Return the digest of the settings. It is empty if there are none, so that old digests stay valid."""
+        """Return the digest of the settings. It is empty without settings, so that older ledgers keep their digests."""
         return self._hash.to_bytes(_HASH_BYTES) if self.values else b""
 
     def change(self, asked: SetSetting) -> SettingResult:
@@ -71,7 +72,7 @@ def _kind_of(key: str) -> str:
 
 
 def note_redated(settings: SettingsTable, row: LedgerRow, day: int) -> None:
-    """Record that a replay had to store this row without its value date, `day`."""
+    """Record that a replay after data loss had to store this row without its original value date, `day`."""
     first, _ = _span(settings, day) or (row.timestamp, 0)
     settings.put(_key(day), b"%d %d" % (first, row.timestamp))
 

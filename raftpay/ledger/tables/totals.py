@@ -1,9 +1,9 @@
-"""Sums account balances by group and currency, as of one row, while later rows keep arriving. The trial balance and
-query/report_queries.py both use this module. The sums have no upper bound.
+"""Sums account balances by group and currency at one instant, while the ledger keeps applying payments. The trial
+balance and query/report_queries.py both use this module. The sums have no upper bound.
 
-Nothing is copied. The current balances are added a few thousand accounts at a time, and any rows that arrive in between
-are subtracted for the accounts that are yet to be added. Running totals would slow down every write, and could not
-reveal a corrupt balance.
+No balance is copied. The current balances are added a few thousand accounts at a time. If new rows arrive in between,
+their effect is subtracted for the accounts that are yet to be added. The ledger keeps no running totals instead,
+because those would slow down every write and could not reveal a corrupt balance.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,16 +18,16 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.row_store import RowStore
 
-# The trial balance yields after this many accounts, which takes a millisecond or two.
+# The trial balance yields after summing this many accounts, which takes a millisecond or two.
 _ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048
 
 
 class AccountGroups(NamedTuple):
     """Selects the accounts of a sum, and assigns each to a group.
 
-    An account counts if its id starts with `prefix` but not with `hidden`. Its group's name is the id up to the
-    `depth`-th colon, but never shorter than the prefix. Only groups with names in (after, until] count, where "" sets
-    no bound.
+    An account counts if its id starts with `prefix` but not with `hidden`. Its group's name is its id up to the
+    `depth`-th colon, but at least the whole prefix. Only groups with `after < name <= until` count. An empty `after` or
+    `until` sets no bound.
     """
 
     prefix: str = ""
@@ -61,7 +61,7 @@ class GroupSums:
         return self._lines
 
     def add(self, account: int, figures: Sequence[int]) -> None:
-        """Add five figures to the account's group: a number of accounts, then the four balances."""
+        """Add `figures` to the totals of the account's group. They are a count of accounts, then the four balances."""
         if line := self._line_of(account):
             for column, figure in enumerate(figures):
                 line[column] += figure
@@ -105,9 +105,9 @@ def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves
 
 
 def trial_balance(accounts: Accounts, transfers: RowStore) -> Slices[list[CurrencyTotals]]:
-    """Return the totals of each currency, sorted by currency, as of the generator's first step.
+    """Return the totals of each currency, sorted by currency, as they are when this generator starts.
 
-    Raises NotCommitted if rows that arrived while the generator was suspended have already left memory.
+    Rows that arrive later are subtracted. Raises NotCommitted if such a row leaves memory before it was subtracted.
     """
     count, sums = len(accounts), new_sums(accounts, AccountGroups())
     for first in range(0, count, _ACCOUNTS_AT_ONCE):
