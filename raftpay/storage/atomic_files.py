@@ -15,7 +15,8 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.disk_space import release_reserve, reserved_bytes
 
 _PART_BYTES: Final = 1 << 20
-# Parts of this size are flushed as they are written, because flushing a whole file would delay the journal's fsyncs.
+# Writes of at least this size are sent to the disk at once. Flushing a large file only at its end would delay the
+# journal's fsyncs.
 _FLUSHED_BYTES_MIN: Final = 128 * 1024
 
 
@@ -26,7 +27,8 @@ def temporary_name(name: str) -> str:
 def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     """Atomically create or replace a file with the concatenation of `parts`.
 
-    After DiskFullError the old file is still in place. After another StorageError, either file may be.
+    If this raises DiskFullError, the old file is still in place. After any other StorageError, the file may have either
+    its old or its new content.
     """
     yield from _write_temporary(disk, name, parts)
     put_in_place(disk, temporary_name(name), name)
@@ -34,8 +36,10 @@ def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def save_durably(disk: Disk, name: str, data: bytes) -> None:
-    """Atomically write a small file now, releasing reserved disk space if the disk is full. Raises like
-    `write_file`."""
+    """Atomically write a small file, blocking the caller. On a full disk, use space from the reserve file.
+
+    Raises the same errors as `write_file`.
+    """
     piece_bytes = len(data) + 1
     while True:
         try:
@@ -50,7 +54,7 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
 
 
 def put_in_place(disk: Disk, temporary: str, name: str) -> None:
-    """Durably rename a file that has already been fsynced. Raises like `write_file`."""
+    """Durably rename a file that has already been fsynced. Raises StorageError."""
     disk.rename(temporary, name)
     try:
         disk.fsync_folder(name.rpartition("/")[0])
@@ -81,13 +85,12 @@ def _write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def run_steps(steps: Steps) -> None:
-    """Run all steps now, in this thread. Use it only where blocking does no harm."""
+    """Run a generator of disk work to its end in this thread. Use it only where blocking does no harm."""
     for _ in steps:
         continue
 
 
 def read_parts(disk: Disk, name: str) -> Iterator[bytes]:
-    """Yield the content of a file in pieces."""
     file = disk.open(name)
     try:
         offset = 0

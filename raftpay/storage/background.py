@@ -1,8 +1,8 @@
 """Runs a node's long disk work off the event loop.
 
-A piece of work is a generator that yields between its steps. `BackgroundWorker` runs sealing, snapshots and the
-checking of fetched files at full speed, one after another. Scrubbing runs in small pieces in between, at a limited
-rate.
+A piece of work is a generator, and a *step* is the work between two of its yields. Writing history files and snapshots,
+and verifying fetched files, run at full speed, one after another. Scrubbing (rereading files to find corruption) runs
+in between, in small pieces and at a limited rate.
 """
 
 import asyncio
@@ -15,24 +15,24 @@ from typing import Final, Protocol
 from raftpay.errors import StorageError
 from raftpay.storage.disk import Disk, DiskFile
 
-# Low-priority work, such as scrubbing, reads at most this much in one step.
+# Low-priority work, such as scrubbing, reads at most this much before it lets other work run.
 STEP_BYTES: Final = 256 * 1024
 _END: Final = object()
 
 Steps = Iterator[None]
 # A callback that runs on the event loop when work has ended. It gets the error that stopped the work, or None.
 StepsDone = Callable[[StorageError | None], None]
-# A function that calls a `StepsDone` callback with its argument, and decides what an exception in it does.
+# A function that calls `done(error)` on behalf of a BackgroundWorker, and handles any exception from that call.
 StepsGuard = Callable[[StepsDone, StorageError | None], None]
 
 
 def call_unguarded(done: StepsDone, error: StorageError | None) -> None:
-    """Call `done` directly. This is the guard for a worker whose callbacks do not touch the Raft engine."""
+    """Call `done` and let any exception propagate. Use this only if `done` does not touch the Raft engine."""
     done(error)
 
 
 class StepRunner(Protocol):
-    """Runs generators of steps off the event loop, one after another. It is a `StepThread`, or a simulated runner."""
+    """Runs generators of disk work off the event loop, one after another. `StepThread` is the real implementation."""
 
     def submit(self, steps: Steps, done: StepsDone) -> None: ...
 
@@ -41,37 +41,40 @@ class StepRunner(Protocol):
     def leave(self) -> None: ...
 
 
-# A function that creates a `StepRunner` which reports its results on the given loop.
 StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
 
 
 class BackgroundWorker:
-    """Queues all long work of one node. `rate_bytes_s` limits the speed of `read`, and 0 means no limit.
+    """Queues all long disk work of one node.
 
-    Every `done` callback is called through `guard`. A replica's guard stops the node if the callback raises.
+    `rate_bytes_s` limits the speed of `read`, and 0 means no limit. Every completion callback is called through
+    `guard`, so that a replica can stop the node if a callback raises.
     """
 
     def __init__(self, disk: Disk, runner: StepRunner, rate_bytes_s: float, guard: StepsGuard) -> None:
         self._disk, self._runner, self.rate_bytes_s, self._guard = disk, runner, rate_bytes_s, guard
-        # How many bytes `read` has read so far.
+        # The total bytes read from the files that `open` returned.
         self.read_bytes = 0
 
     def run(self, steps: Steps, done: StepsDone) -> None:
-        """Run the steps when all earlier work is done, then call `done` on the event loop."""
+        """Queue the generator `steps` behind all earlier work, and call `done` on the event loop once it has ended."""
         self._runner.submit(steps, lambda error: self._guard(done, error))
 
     async def finish(self, steps: Steps) -> StorageError | None:
-        """Run the steps and return the error that stopped them, or None."""
+        """Run the generator `steps` in the background, and return the error that stopped it, or None."""
         future: asyncio.Future[StorageError | None] = asyncio.get_running_loop().create_future()
         self.run(steps, lambda error: None if future.done() else future.set_result(error))
         return await future
 
     def open(self, name: str) -> DiskFile:
-        """Open a file for the steps passed to `read`. Its reads are counted, and bypass the page cache."""
+        """Open a file for rate-limited work (see `read`). Its reads are counted, and bypass the page cache."""
         return _CountedFile(self, self._disk.open_uncached(name))
 
     async def read(self, steps: Steps) -> StorageError | None:
-        """Run steps that read files from `open`, at the limited rate and behind other work. Return any error."""
+        """Run a generator that reads files at a limited rate, and return the error that stopped it, or None.
+
+        The generator must open its files with `self.open`. Other queued work runs between its pieces.
+        """
         is_over = False
 
         def piece() -> Steps:
@@ -92,7 +95,6 @@ class BackgroundWorker:
                 return error
 
     async def stop(self) -> None:
-        """Stop the background thread, and wait until it has ended."""
         await asyncio.to_thread(self._runner.stop)
 
 
@@ -128,7 +130,7 @@ class _CountedFile:
 
 
 class StepThread:
-    """Runs generators of steps in a thread, one after another. The thread starts when the first is submitted."""
+    """Runs generators of disk work in a thread, one after another. The first `submit` starts the thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -142,13 +144,13 @@ class StepThread:
             self._thread.start()
 
     def stop(self) -> None:
-        """Stop after the current step, and wait for that. The node's next start cleans up unfinished work."""
+        """Stop the thread at the generator's next yield, and wait for it. A restart cleans up unfinished work."""
         self.leave()
         if self._thread.ident is not None:
             self._thread.join()
 
     def leave(self) -> None:
-        """Tell the thread to stop, but do not wait for its current step, which may hang."""
+        """Tell the thread to stop, but do not wait for it, because its disk operation may hang."""
         self._is_stopping = True
         self._series.put(None)
 
@@ -164,5 +166,6 @@ class StepThread:
                 error = failure
             except Exception as failure:  # noqa: BLE001  Report any bug to the event loop, which stops the node.
                 error = StorageError(f"background work failed: {failure!r}")
-            with suppress(RuntimeError):  # The loop may be closed already if `leave` was called.
+            # The event loop may be closed already if nobody waited for this thread to stop.
+            with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(done, error)

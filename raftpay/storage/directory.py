@@ -3,9 +3,10 @@
 A node opens its `DataDirectory` first, and passes its `disk` to the journal and the hard state. The file `identity` has
 a line of JSON with the format version, cluster and node. The file `lock` keeps a second process out.
 
-`DirectorySwap` replaces the data for `raftpay standby rejoin`. It works inside the directory, which may be a volume:
+`DirectorySwap` replaces the data for `raftpay standby rejoin`. The directory may be a mount point that cannot be
+renamed, so the swap uses these folders inside it:
 
-| folder | holds |
+| folder | contents |
 | --- | --- |
 | rejoin-draft | new data that is being written |
 | rejoin-ready-ID | complete new data with that bootstrap id, which may still be discarded |
@@ -37,9 +38,9 @@ from raftpay.storage.ownership import inherit_owner_below, make_folders, open_or
 FORMAT_VERSION = 1
 IDENTITY_NAME = "identity"
 LOCK_NAME = "lock"
-# An empty data directory may contain these: leftovers of an interrupted first start, and a file system's own folder.
+# A data directory with only these names counts as empty. An interrupted first start or the file system leaves them.
 _HARMLESS_NAMES = {LOCK_NAME, temporary_name(IDENTITY_NAME), "lost+found"}
-# Folders with this prefix hold old data, which `raftpay node rebuild` moves there if it cannot rename the directory.
+# Old data is moved to a subfolder with this prefix, by a rejoin or by a rebuild that cannot rename the directory.
 ASIDE_PREFIX = "aside-"
 
 
@@ -86,7 +87,6 @@ class DataDirectory:
         save_durably(self.disk, IDENTITY_NAME, _encode_identity(cluster_id, node_name))
 
     def close(self) -> None:
-        """Release the directory's lock."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
@@ -109,14 +109,14 @@ class DataDirectory:
 
 
 def contents(path: Path) -> list[str]:
-    """List a directory, ignoring the names that an empty data directory may have. Raises StorageError."""
+    """List a data directory without its lock file, leftovers and set-aside old data. Raises StorageError."""
     return [name for name in RealDisk(path).list() if name not in _HARMLESS_NAMES and not name.startswith(ASIDE_PREFIX)]
 
 
 def read_identity(path: Path) -> tuple[str, str]:
     """Return the cluster id and node name that a data directory belongs to, even while it is in use.
 
-    Raises DataDirectoryError if it is no data directory, CorruptionError or FormatVersionError.
+    Raises DataDirectoryError if the path is not a data directory. May also raise CorruptionError or FormatVersionError.
     """
     disk = RealDisk(path)
     if not path.is_dir() or not disk.exists(IDENTITY_NAME):
@@ -126,11 +126,11 @@ def read_identity(path: Path) -> tuple[str, str]:
 
 @contextmanager
 def lock_if_unused(path: Path) -> Iterator[bool]:
-    """Yield whether no node uses the directory. If so, a shared lock keeps nodes from starting within the context."""
+    """Yield True if no node is using the directory, and then keep nodes from starting until the context exits."""
     try:
         fd = os.open(path / LOCK_NAME, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        yield True  # A copied directory may have no lock file.
+        yield True  # There is no lock file, as in a copied directory, so no node is using it.
         return
     except OSError as error:
         raise storage_error(error, f"opening {path / LOCK_NAME}") from error
@@ -175,7 +175,7 @@ def take_lock(path: Path) -> int:
         raise DataDirectoryError(
             f"{path} is in use by process {holder}. Stop that process, or give this node its own directory"
         ) from error
-    # The process id is only for the error message above, so a full disk must not keep the node from starting.
+    # Ignore write errors, such as a full disk. The process id is only used in the "in use" error message.
     with suppress(OSError):
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
@@ -215,7 +215,7 @@ class DirectorySwap:
 
     @property
     def ready(self) -> int:
-        """Return the bootstrap id of the new data that is complete and waiting, or 0 if there is none."""
+        """Return the bootstrap id of the replacement data that is complete and waiting, or 0 if there is none."""
         return next((int(name.removeprefix(_READY), 16) for name in self._disk.list() if name.startswith(_READY)), 0)
 
     @property
@@ -239,7 +239,7 @@ class DirectorySwap:
         self._move(f"{_READY}{self.ready:x}", _NEXT)
 
     def finish(self) -> None:
-        """Carry out a swap that was decided, if there is one. Call this before the node starts."""
+        """Replace the directory's data with the new data, if `decide` was called. Call this before the node starts."""
         if not any(os.path.isdir(self._path / name) for name in (_NEXT, _LAST)):
             return
         lock = take_lock(self._path)

@@ -3,9 +3,9 @@
 Writes to an open file still succeed after the file was deleted, replaced or hidden by a mount, but are lost at the next
 start. So the paths are compared with the files that the node has open, and with what it has written.
 
-A supervisor restarts a node that stops. If the journal were then missing or older on every node, they would agree on a
-ledger without the latest payments. So the node records how far it was in a marker file, and refuses to start until that
-data is back.
+The node then stops, but a supervisor will restart it. If the journal were missing or outdated on every node, the
+cluster would agree on a ledger without the latest payments. So the node first records its last synced index in a marker
+file, and refuses to start until its journal reaches that index again.
 """
 
 import json
@@ -37,15 +37,16 @@ class DirectoryWatch:
     def __init__(self, disk: RealDisk, journal: Journal, hard_state: HardStateFile) -> None:
         self._disk, self._journal, self._hard_state = disk, journal, hard_state
         self._name, self._identity = read_identity(disk.root)[1], read_whole(disk, IDENTITY_NAME)
-        # Watch the lock file too, because a second process could take the directory if it were replaced.
+        # Watch the lock file too. If that file were replaced, a second process could lock the directory.
         self._lock = disk.open(LOCK_NAME)
-        # The last entry at the previous check. Newer entries prove nothing: they may be written onto an older copy.
+        # `check` looks for the entry that was the last one at the previous check. Finding a newer entry would prove
+        # nothing, because it may have been appended after an old copy replaced the file's content.
         self._seen_index = journal.last_index
 
     def check(self) -> None:
-        """Raise DataDirectoryError if a file was deleted or replaced, after recording that for the next start.
+        """Raise DataDirectoryError if a file was deleted or replaced, and leave a marker that blocks the next start.
 
-        Raises another StorageError if the disk does not answer.
+        No marker is needed if the journal is intact. Raises another StorageError if the disk cannot be read.
         """
         lost = self._lost_journal() or self._lost_state()
         if not lost:
@@ -81,23 +82,23 @@ class DirectoryWatch:
         return file.is_at(self._disk.path_of(file.name))
 
     def _has_its_entries(self, segment: JournalSegment) -> bool:
-        """Return False if the segment was overwritten in place with an older copy, which has zeros for new entries."""
+        """Return whether the segment file still has its entries. An old copy written over it would have zeros there."""
         if segment.file.size() < segment.size:
             return False
         index = min(self._seen_index, segment.last_index)
         try:
             return index < segment.first_index or any(segment.file.pread(RECORD_HEADER_BYTES, segment.offset_of(index)))
         except CorruptionError:
-            return True  # This is a bad sector, which the scrubber repairs.
+            return True  # A read error means a bad sector, not a replaced file. The scrubber repairs it.
 
     def _is_own(self) -> bool:
         """Return whether the directory at our path still has this node's identity file."""
         return self._disk.exists(IDENTITY_NAME) and read_whole(self._disk, IDENTITY_NAME) == self._identity
 
     def _try_put_back(self) -> bool:
-        """Rewrite the hard state and identity if the journal is intact, and return whether that was done.
+        """If the journal is intact, restore the hard state and identity files from memory. Return whether it was.
 
-        A node that started with an older hard state might vote twice in a term.
+        Otherwise the node could restart with an older hard state, and vote twice in one term.
         """
         if self._lost_journal() or (self._disk.exists(IDENTITY_NAME) and not self._is_own()):
             return False

@@ -27,7 +27,7 @@ from raftpay.storage.ownership import inherit_owner
 SECTOR_BYTES = 512
 # The kernel caches, reads and evicts file data in pages of this size.
 PAGE_BYTES = 4096
-# Zeros are written and synced in slices of this size, so that the journal's fdatasync never waits for much more.
+# A new file is zero-filled with an fsync after every so many bytes, so that the journal's own fsync is not delayed.
 ZERO_SLICE_BYTES = 1 << 20
 
 
@@ -47,7 +47,7 @@ class DiskFile(Protocol):
         """Allocate disk space so that the file has at least `size` bytes. The new part reads as zeros."""
 
     def begin_flush(self, size: int, offset: int) -> None:
-        """Start writing this range to the disk, without any guarantee. This may block while the disk is busy."""
+        """Ask the kernel to start writing this range, without making it durable. This may block on a busy disk."""
 
     def fdatasync(self) -> None: ...
 
@@ -99,7 +99,7 @@ class Disk(Protocol):
     def free_bytes(self) -> int: ...
 
     def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preallocation:
-        """Start preallocating a file. If `is_filled`, also write its zeros, which speeds up later small fsyncs."""
+        """Start preallocating a file in the background. With `is_filled`, also zero-fill it to speed up fsyncs."""
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
         """Close and remove obsolete files in another thread, without an fsync.
@@ -119,7 +119,6 @@ def storage_error(error: OSError, doing: str) -> StorageError:
 
 
 def unreadable_error(name: str, offset: int, reason: str) -> UnreadableError:
-    """Return the error that reports unreadable data at this offset of a file."""
     return UnreadableError(
         f"reading {name} at byte {offset}: {reason}: the disk cannot read what was written there. Replace it, "
         "then rebuild this node from its peers"
@@ -131,7 +130,7 @@ class RealFile:
 
     __slots__ = ("_fd", "name")
 
-    # The bytes that this process has written to all files. It has no lock, since a statistic may miss an update.
+    # A statistic of the bytes that this process has written to all files. It is not locked, so it may miss updates.
     written_bytes: ClassVar[int] = 0
 
     def __init__(self, fd: int, name: str) -> None:
@@ -145,7 +144,7 @@ class RealFile:
             if len(data) == size or not data:
                 return data
             parts = [data]
-            # A read stops short before an unreadable sector, and only the next read reports the error.
+            # Keep reading after a short read. It may have stopped at a bad sector, which only the next read reports.
             while data and (done := sum(map(len, parts))) < size:
                 data = os.pread(self._fd, size - done, offset + done)
                 parts.append(data)
@@ -171,7 +170,7 @@ class RealFile:
             raise storage_error(error, f"allocating {size} bytes for {self.name}") from error
 
     def begin_flush(self, size: int, offset: int) -> None:
-        # On Linux this starts writing dirty pages. The next fdatasync reports any error.
+        # On Linux, dropping a range from the cache starts writing its dirty pages. The next fdatasync reports errors.
         syscalls.drop_cached(self._fd, size, offset)
 
     def fdatasync(self) -> None:
@@ -218,7 +217,7 @@ class UncachedFile(RealFile):
     """A file whose reads bypass the kernel's page cache.
 
     Cached pages are dropped before each read, because they would hide a corrupt sector. They are dropped again after
-    it, so that a scrub does not evict the node's working set. The kernel keeps pages that are not written yet.
+    the read, so that scrubbing does not push useful data out of the cache. Dirty pages stay cached.
     """
 
     __slots__ = ()
@@ -244,7 +243,7 @@ class RealDisk:
         self.root = root
 
     def path_of(self, name: str) -> str:
-        """Return a file's full path as a string, because pathlib costs more than the `stat` that usually follows."""
+        """Return a file's full path. It is a string, because building a Path is slower than a `stat` call."""
         return f"{self.root}/{name}"
 
     def open(self, name: str) -> RealFile:
@@ -345,9 +344,9 @@ class RealDisk:
 class RealPreallocation:
     """Allocates a file and fills it with zeros in a thread.
 
-    The file system marks allocated blocks as unwritten, and must journal a metadata change at the first write to each.
-    Zero-filling avoids that, and makes a 4 KiB fdatasync about 40% cheaper (0.13 instead of 0.2 ms). The file is usable
-    as soon as it is allocated, so `take` interrupts the filling and waits for one slice at most.
+    The file system marks newly allocated blocks as unwritten, so the first write to each also updates metadata.
+    Zero-filling does that work in advance, and makes a 4 KiB fdatasync about 40% cheaper (0.13 instead of 0.2 ms). The
+    filling is optional, so `take` interrupts it after at most ZERO_SLICE_BYTES more bytes.
     """
 
     def __init__(self, disk: RealDisk, name: str, size: int, *, is_filled: bool) -> None:

@@ -1,11 +1,11 @@
 """Manages the journal's disk space, including a reserve file for what a node must still write on a full disk.
 
-The reserve is for the term and vote (atomic_files.py), and for the entries that a leader needs to answer reads. It is
-released in small pieces, because whatever filled the disk may take the rest of a piece.
+The reserve lets a node save its term and vote (atomic_files.py), and lets a leader append the entries that it needs to
+answer reads. The reserve is released in small pieces, because another program may take any space that is left over.
 
-1. A segment of ordinary size is created only while the reserve is complete.
-2. Without space for such a segment the disk counts as full, and the journal continues in small segments taken from the
-   reserve. Its owner must then append only what cannot wait (raft/full_disks.py).
+1. A journal segment of ordinary size is created only while the reserve has its full size.
+2. If there is no space for such a segment, the disk counts as full. The journal then continues in small segments taken
+   from the reserve, and Raft must append only urgent entries (raft/full_disks.py).
 3. The last quarter of the reserve is kept for the hard state.
 """
 
@@ -50,31 +50,35 @@ _SEGMENTS_PER_RESERVE: Final = 64
 
 
 class SegmentAllocator:
-    """Finds disk space for the journal's next segment. Methods take that segment's name and ordinary size."""
+    """Finds disk space for the journal's next segment file. The methods take that file's name and normal size."""
 
     def __init__(self, disk: Disk, reserve_bytes: int) -> None:
         self._disk, self._reserve_bytes = disk, reserve_bytes
         self._preparation: Preallocation | None = None
-        # True from when space ran out until there is enough for the reserve and an ordinary segment.
+        # This is set when space runs out, and cleared once both the reserve file and a normal segment fit again.
         self.is_full = not try_refill_reserve(disk, reserve_bytes)
 
     def prepare(self, name: str, size: int, *, is_filled: bool) -> None:
-        """Start preallocating the next segment if there is space. Errors are left to the append that needs it."""
+        """Start preallocating the next segment if there is space. Errors are ignored, as `take` will meet them too."""
         with suppress(StorageError):
             if self._preparation is None and self._has_space(size):
                 self._preparation = self._disk.prepare(name, size, is_filled=is_filled)
 
     def look(self, name: str, size: int) -> None:
-        """Refill the reserve, and check whether a full disk has space again. Errors are left to the next append."""
+        """Refill the reserve file, and clear `is_full` if there is space again. Errors are ignored."""
         with suppress(StorageError):
             if self.is_full:
-                # Try a real allocation, because a quota does not show in the free space.
+                # Test for space by really allocating a segment, because the reported free space ignores quotas.
                 _, self._preparation = self._ordinary(name, size)
-            elif self._disk.exists(RESERVE_NAME):  # If it is missing, the directory may have been replaced.
+            # Do not recreate a missing reserve file, because the directory may have been replaced.
+            elif self._disk.exists(RESERVE_NAME):
                 try_refill_reserve(self._disk, self._reserve_bytes)
 
     def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preallocation]:
-        """Return the next segment's zeroed file. Raises DiskFullError if even the reserve lacks `size_min` bytes."""
+        """Return the zeroed file for the next segment. On a full disk, make a smaller one from the reserve file.
+
+        Raises DiskFullError if even the reserve cannot provide `size_min` bytes.
+        """
         with suppress(DiskFullError):
             return self._ordinary(name, max(size, size_min))
         self.is_full = True
@@ -84,7 +88,7 @@ class SegmentAllocator:
             preparation = self._disk.prepare(name, size, is_filled=False)
             with suppress(DiskFullError):
                 return preparation.take(), preparation
-            # Release a little more: the file system needs blocks of its own, or another program took the space.
+            # Retry with a little more space. The file system needs blocks too, or another program took them.
             released = self._reserve_bytes // _SEGMENTS_PER_RESERVE + 1
         raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
 

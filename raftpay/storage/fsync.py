@@ -3,9 +3,10 @@
 `Journal.begin_sync` creates a `SyncJob`, which does not touch the journal's own state. `SyncThread` runs the job and
 reports the result on the loop.
 
-Every commit waits for an fsync on two nodes, and a Python thread needs the GIL both before and after it. So if the
-compiled extension is available, the thread waits in compiled code. There it reads the usual job, a single fdatasync,
-from one pipe and writes the outcome to another. It returns to Python for any other job.
+Every commit waits for an fsync on two nodes, and a Python thread must wait for the GIL both before and after that call.
+To avoid this delay, the thread runs compiled code if the extension is available. That code reads a file descriptor from
+one pipe, calls fdatasync, and writes the result to another pipe. Any job that needs more than one fdatasync runs in
+Python.
 """
 
 import asyncio
@@ -40,30 +41,29 @@ class SyncGate:
         self._lock = threading.Lock()
         # The error of the first fsync that failed.
         self.failure: StorageError | None = None
-        # While compiled code runs a job, which takes no lock, this is a function that waits for that job to end.
+        # Compiled code runs an fsync without taking the lock. During such an fsync, this function waits for its end.
         self.wait: Callable[[], None] | None = None
 
     def shut(self) -> "threading.Lock":
-        """Return a lock for a `with` statement, inside which no other fsync runs."""
+        """Return the lock that excludes all other fsyncs, after waiting for any fsync that compiled code is running."""
         if self.wait is not None:
             self.wait()
         return self._lock
 
 
 class SyncJob:
-    """Holds the fsyncs that make the journal's entries durable up to `index`."""
+    """A set of fsyncs that together make the journal's entries durable up to `index`."""
 
     __slots__ = ("_disk", "_gate", "index", "is_done", "segments", "syncs_folder", "took_s")
 
     def __init__(self, disk: Disk, gate: SyncGate, index: int, segments: Sequence[JournalSegment]) -> None:
         self._disk = disk
         self._gate = gate
-        # The journal lowers this if it is truncated while the job runs.
+        # The last entry that this job makes durable. A truncation during the job lowers it.
         self.index = index
         self.segments = segments
         # True if a segment is new, so that the journal's folder must be fsynced too.
         self.syncs_folder = not all(map(_is_linked, segments))
-        # True once all fsyncs have succeeded.
         self.is_done = False
         # The duration of the job, which the thread that runs it fills in.
         self.took_s = 0.0
@@ -84,10 +84,10 @@ class SyncJob:
         self.is_done = True
 
     def try_hand_over(self, wait: Callable[[], None]) -> int | None:
-        """Hand the job to compiled code if it is a single fdatasync: return the descriptor to sync, or else None.
+        """Return the descriptor to sync if compiled code can run this job as a single fdatasync, or else None.
 
-        Call this instead of `run`, and then `take_back`, both in the journal's thread. `wait` must block until
-        `take_back` has been called.
+        After a descriptor is returned, call `take_back` with the result instead of calling `run`. Make both calls in
+        the journal's thread. `wait` must block until `take_back` has been called.
         """
         file = self.segments[0].file
         is_usual = len(self.segments) == 1 and not self.syncs_folder and self._gate.failure is None
@@ -97,7 +97,7 @@ class SyncJob:
         return file.fileno()
 
     def take_back(self, error_number: int) -> StorageError | None:
-        """Record the errno (or 0) of the fdatasync that compiled code ran. Return the error that `run` would raise."""
+        """Finish a job whose fdatasync ran in compiled code and gave this errno (0 for success). Return any error."""
         self._gate.wait, self.is_done = None, not error_number
         if error_number:
             error = OSError(error_number, os.strerror(error_number))
@@ -111,9 +111,9 @@ _RETURN: Final = _ORDER.pack(-1)
 
 
 class SyncThread:
-    """Runs sync jobs in a thread, and calls `done` on the event loop with each job and its error or None.
+    """Runs the journal's fsync jobs in a thread, and calls `done(job, error)` on the event loop after each.
 
-    The next job may be submitted only after that call.
+    Submit the next job only after `done` was called for the previous one.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, done: Callable[[SyncJob, StorageError | None], None]) -> None:
@@ -127,7 +127,8 @@ class SyncThread:
         if self._has_pipes:
             (self._orders_out, self._orders), (self._outcomes, self._outcomes_in) = os.pipe(), os.pipe()
             loop.add_reader(self._outcomes, self._report)
-            os.set_blocking(self._outcomes, True)  # `_wait` needs blocking reads, and uvloop has just turned them off.
+            # `add_reader` under uvloop makes the pipe non-blocking, but `_wait` needs to block on it.
+            os.set_blocking(self._outcomes, True)
         self._thread = threading.Thread(target=self._run, name="raftpay fsync", daemon=True)
         self._thread.start()
 
@@ -172,7 +173,7 @@ class SyncThread:
         job = self._ordered
         assert job is not None
         error = self._take_outcome(job)
-        with suppress(RuntimeError):  # A journal may be closed after its event loop.
+        with suppress(RuntimeError):  # The event loop may be closed already when the journal is closed.
             self._loop.call_soon(self._done, job, error)
 
     def _run(self) -> None:

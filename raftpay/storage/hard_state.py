@@ -1,7 +1,9 @@
 """The hard state: the term and vote that a Raft node must never forget (Raft paper, figure 2), in one small file.
 
-The file also holds the incarnation, a random id by which peers tell this directory from a new one that has forgotten
-its votes and acknowledgements. It holds the bootstrap id, the first configuration and the peers' watermarks too.
+The file also stores the bootstrap id, the first configuration, and two things that help to detect lost data:
+- The *incarnation* is a random id of this data directory. Peers use it to notice that a node has a new directory, and
+  so has forgotten its votes and acknowledgements.
+- The *watermarks* say how far each peer's disk is known to have come, which reveals a disk that was rolled back.
 
 The file is always replaced as a whole, and is saved before any message of a new term is sent. An unreadable file is an
 error and never means "no vote", or the node could vote twice in a term. The file may be missing only while the journal
@@ -41,7 +43,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     incarnation: int
     bootstrap_config: bytes
-    # Files of earlier releases lack the last two fields.
+    # These two fields have defaults, because the files of earlier releases lack them.
     bootstrap_id: int = 0
     watermarks: bytes = b""
 
@@ -50,8 +52,8 @@ class HardStateFile:
     """Reads and durably updates the hard state file.
 
     The term never decreases, a vote never changes within a term, and `bootstrap_id` never changes once it is not 0.
-    `bootstrap_config` is empty until the bootstrap, and stays empty on a node that joined later. It and `watermarks`
-    are opaque bytes that the `raft` package encodes.
+    `bootstrap_config` is empty until the bootstrap, and stays empty on a node that joined later. The `raft` package
+    encodes `bootstrap_config` and `watermarks`; here they are opaque bytes.
     """
 
     def __init__(self, disk: Disk, body: _Body, draw: Callable[[], int]) -> None:
@@ -86,7 +88,7 @@ class HardStateFile:
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: str, *, draw: Callable[[], int] = draw_incarnation) -> Self:
-        """Read the hard state. In a new directory, create it with term 0, no vote and an incarnation from `draw`.
+        """Read the hard state. In a new directory, create it with term 0, no vote and a directory id from `draw()`.
 
         Raises CorruptionError if the file is corrupt, or is missing although the journal has entries. Raises
         DataDirectoryError if it belongs to another cluster, and may raise FormatVersionError or StorageError.
@@ -127,15 +129,18 @@ class HardStateFile:
         self._replace(msgspec.structs.replace(self._body, bootstrap_id=bootstrap_id))
 
     def renew(self) -> None:
-        """Durably take a new incarnation, because this directory was rolled back. Raises like `save`."""
+        """Durably give this directory a new random id, after its data turned out to be an old copy.
+
+        Peers then treat the node as a new one. Raises the same errors as `save`.
+        """
         self._replace(msgspec.structs.replace(self._body, incarnation=self._draw()))
 
     def save_watermarks(self, watermarks: bytes) -> None:
-        """Durably save what this node knows of its peers' disks. Raises like `save`."""
+        """Durably save how far each peer's disk is known to have come. Raises the same errors as `save`."""
         self._replace(msgspec.structs.replace(self._body, watermarks=watermarks))
 
     def is_on_disk(self) -> bool:
-        """Return whether the file still holds the state in memory. Raises StorageError if the disk does not answer."""
+        """Return whether the file still matches the state in memory. Raises StorageError if it cannot be read."""
         if not self._disk.exists(HARD_STATE_NAME):
             return False
         try:

@@ -4,8 +4,9 @@ One thread owns it; only `SyncJob.run` may run in another. See journal_format.py
 file, superblock.py for the metadata file, and journal_recovery.py for opening after a crash.
 
 1. An append is one write to preallocated space. Only entries up to the result of `complete_sync` are durable.
-2. A segment is all zeros after its last record. A truncation is recorded in the superblock, carried out, and cleared
-   there, with an fsync after each step. So opening can complete it, and no truncated record ever returns.
+2. A segment is all zeros after its last record. A truncation is first recorded in the superblock, then carried out, and
+   then cleared from the superblock, with an fsync after each step. So an interrupted truncation is completed at the
+   next start, and no truncated record ever returns.
 3. After a disk error that leaves the state in doubt, the journal can only be read. A full disk is not such an error:
    the append did not happen, and can be repeated once there is space.
 4. A new file's name is synced together with its first entries, in the same SyncJob.
@@ -43,8 +44,6 @@ MIB = 1 << 20
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One entry of the log."""
-
     index: int
     term: int
     payload: bytes
@@ -59,7 +58,7 @@ class JournalOptions:
     first_segment_bytes: int = 4 * MIB
     # This many bytes of the newest payloads are kept in memory.
     cache_bytes: int = 8 * MIB
-    # This much disk space is reserved for the hard state and the last entries on a full disk.
+    # The size of a reserve file, whose space lets a node save its vote and a few urgent entries on a full disk.
     reserve_bytes: int = 16 * MIB
     # The largest allowed payload. A payload that is larger than a segment gets a segment of its own.
     payload_bytes_max: int = 16 * MIB
@@ -76,22 +75,22 @@ class Journal:
         self._disk = disk
         self._options = options
         self._superblock = superblock
-        self._segments = segments  # There is always at least one segment, and the last is written to.
+        self._segments = segments  # The segment files, oldest first. There is at least one.
         self._active = segments[-1]
         self._allocator = SegmentAllocator(disk, options.reserve_bytes)
         self._gate = SyncGate()
         self._failure: StorageError | None = None
-        self._jobs: list[SyncJob] = []  # These jobs have begun and are not completed yet.
-        self._retired: list[DiskFile] = []  # These files are removed, but a sync job may still use them.
-        self._obsolete: list[DiskFile] = []  # These files are compacted away and wait to be removed.
-        self._discards: list[Callable[[], None]] = []  # Each function waits until one removal is done.
-        self._prepare_at = self._active.size // 2  # The next segment is preallocated at this offset.
+        self._jobs: list[SyncJob] = []  # The fsync jobs that have begun and are not completed yet.
+        self._retired: list[DiskFile] = []  # Deleted files that stay open while an fsync job may use them.
+        self._obsolete: list[DiskFile] = []  # Compacted segments that have yet to be deleted.
+        self._discards: list[Callable[[], None]] = []  # One function per background deletion, which waits for its end.
+        self._prepare_at = self._active.size // 2  # Preallocate the next segment once writes reach this offset.
         self.first_index = segments[0].first_index
         self.last_index = self._active.last_index
         self.last_term = self._active.last_term
         # All entries up to this index are on disk. Truncating, resetting or rewriting lowers it.
         self.synced_index = self.last_index
-        # The owner's commit index, stored with each sync. Only a recovery from quorum loss relies on it.
+        # Raft's commit index. It is saved with each sync, for offline tools such as `raftpay recover`.
         self.committed_index = min(superblock.now.committed_index, self.last_index)
         self._cache = PayloadCache(self.last_index + 1, options.cache_bytes)
         self.recovery = JournalRecovery()
@@ -123,11 +122,11 @@ class Journal:
 
     @property
     def is_full(self) -> bool:
-        """Return whether the disk has no space for another segment. Appends then use up the reserve."""
+        """Return whether the disk lacks space for a normal segment. Appends then draw on the reserve file."""
         return self._allocator.is_full
 
     def recheck_space(self) -> None:
-        """Refill the reserve and clear `is_full` if the disk has space again."""
+        """Refill the reserve file and clear `is_full` if the disk has space again."""
         if self._failure is None:
             self._allocator.look(segment_name(self._active.number + 1), self._next_size())
 
@@ -149,7 +148,10 @@ class Journal:
         return Entry(index, self.term_at(index), payload)
 
     def entries(self, first: int, last: int, *, bytes_max: int) -> list[Entry]:
-        """Return as many entries from `first` to `last` as fit in `bytes_max`, at least one. Raises like `entry`."""
+        """Return the entries from `first` to `last` that fit in `bytes_max`, but at least one.
+
+        Raises DamagedFileError if an entry is corrupt on disk.
+        """
         assert self.first_index <= first <= last <= self.last_index, (self.first_index, first, last, self.last_index)
         if first == last and (payload := self._cache.get(first)) is not None:
             return [Entry(first, self.term_at(first), payload)]
@@ -190,7 +192,6 @@ class Journal:
 
     @property
     def segment_numbers(self) -> list[int]:
-        """Return the numbers of the existing segments, oldest first."""
         return [segment.number for segment in self._segments]
 
     @property
@@ -202,7 +203,7 @@ class Journal:
         return self._superblock.file
 
     def reading(self, number: int) -> ExpectedSegment | None:
-        """Return what a segment must contain on disk, for the scrubber's thread, or None if the segment is gone."""
+        """Return what a segment must contain on disk, so that another thread can check it. None means it is gone."""
         segment = next((segment for segment in self._segments if segment.number == number), None)
         if segment is None:
             return None
@@ -231,7 +232,6 @@ class Journal:
         return True
 
     def payload_in_memory(self, index: int) -> bytes | None:
-        """Return an entry's payload if it is still cached in memory, else None."""
         return self._cache.get(index)
 
     def length_of(self, index: int) -> int:
@@ -242,8 +242,8 @@ class Journal:
     def rewrite(self, first: int, payloads: Sequence[bytes]) -> None:
         """Repair entries of one segment by rewriting them in place. They count as unsynced afterwards.
 
-        Each payload must have its old length. The single write includes the segment header or the rest of the last page
-        where it borders on them, because an unreadable page cannot be rewritten in part.
+        Each payload must have its old length. An unreadable page can only be rewritten whole. So the write also covers
+        the segment header before a segment's first entry, and the rest of the page after its last entry.
         """
         if self._failure is not None:
             raise self._refusal()
@@ -265,7 +265,8 @@ class Journal:
     def rewrite_header(self, number: int) -> None:
         """Repair a segment's header by rewriting it. The segment counts as unsynced afterwards."""
         segment = next(segment for segment in self._segments if segment.number == number)
-        index = min(segment.first_index, segment.last_index)  # An empty segment must be synced too.
+        # In an empty segment, `last_index` is the lower one. Using it makes the next sync include this segment.
+        index = min(segment.first_index, segment.last_index)
         self._write_again(segment, self._header_of(segment).encode(), 0, index=index)
 
     def erase_behind(self, number: int, start: int, stop: int) -> None:
@@ -320,7 +321,10 @@ class Journal:
             self._prepare_next()
 
     def begin_sync(self) -> SyncJob | None:
-        """Return a job that syncs the new entries, or None. Run it in any thread, then call `complete_sync`."""
+        """Return a job that fsyncs the unsynced entries, or None if there are none.
+
+        Run the job in any thread, and then call `complete_sync`.
+        """
         if self._failure is not None:
             raise self._refusal()
         if self.synced_index >= self.last_index:
@@ -333,7 +337,10 @@ class Journal:
         return job
 
     def complete_sync(self, job: SyncJob) -> int:
-        """Record a finished job and return `synced_index`. A failed job raises StorageError, which is permanent."""
+        """Record a finished job and return `synced_index`.
+
+        If the job failed, raise StorageError. The journal then refuses all further writes.
+        """
         self._jobs.remove(job)
         if self._retired or self._obsolete:
             self._close_retired()
@@ -359,7 +366,7 @@ class Journal:
         job = self.begin_sync()
         if job is None:
             return self.synced_index
-        with suppress(StorageError):  # `complete_sync` raises the error again.
+        with suppress(StorageError):  # Ignore the error here, because `complete_sync` raises it below.
             job.run()
         return self.complete_sync(job)
 
@@ -394,8 +401,7 @@ class Journal:
         """
         if self._failure is not None:
             raise self._refusal()
-        # The first kept segment must be durable before anything is deleted. Otherwise a power failure could leave no
-        # segment to start from.
+        # Keep the segment with the last synced entry. Otherwise a power failure could leave no segment at all.
         last, kept = min(index, self.synced_index - 1), 0
         while kept < len(self._segments) - 1 and self._segments[kept].last_index <= last:
             kept += 1
@@ -415,12 +421,12 @@ class Journal:
     def reset(self, index: int, term: int) -> None:
         """Durably discard all entries, and continue the log after the given index and term.
 
-        The snapshot that replaces the entries must be durable already. Raises DiskFullError with nothing changed.
+        The snapshot that replaces the entries must be durable already. A DiskFullError leaves the entries unchanged.
         """
         if self._failure is not None:
             raise self._refusal()
         self._allocator.cancel()
-        # Skip a number, because a power failure may bring back the cancelled preallocated segment.
+        # Skip the number of the preallocated segment just cancelled, because a power failure may bring that file back.
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 2, index + 1, term)
         with self._gate.shut():
             try:
@@ -441,7 +447,7 @@ class Journal:
         self._close_retired()
 
     def _make_reset(self, header: SegmentHeader) -> None:
-        """Durably write the first segment of the reset journal under a temporary name."""
+        """Durably create the empty segment that will replace the whole journal, under a temporary name."""
         if self._disk.exists(RESET_NAME):
             self._disk.remove(RESET_NAME)
         file = self._disk.create(RESET_NAME)
@@ -457,7 +463,10 @@ class Journal:
             file.close()
 
     def _begin_anew(self, header: SegmentHeader) -> None:
-        """Commit the reset in the superblock, and rename its segment. After a crash, opening does the rename."""
+        """Switch to the segment from `_make_reset`: record it in the superblock, then give it its final name.
+
+        After a crash between those two actions, the next start does the rename.
+        """
         self._superblock.store_durably(first_segment=header.number, synced_index=header.first_index - 1)
         name = segment_name(header.number)
         self._disk.rename(RESET_NAME, name)
@@ -516,7 +525,7 @@ class Journal:
         self._allocator.prepare(name, self._next_size(), is_filled=self._active.has_short_entries)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
-        """Start writing to the next segment. Raises DiskFullError with nothing changed."""
+        """Start writing to the next segment. A DiskFullError leaves the journal unchanged."""
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 1, index, self.last_term)
         name, preparation = segment_name(header.number), None
         try:
@@ -544,7 +553,10 @@ class Journal:
             self._failure = error
 
     def _truncate(self, segment: JournalSegment, index: int) -> None:
-        """Truncate by rule 2. Segment names are synced first, so that the superblock never names a lost segment."""
+        """Erase the entries from `index` on, after recording that in the superblock so that a restart can finish.
+
+        The folder is synced first, so that the superblock never names a segment that a power failure could lose.
+        """
         if any(not each.is_linked for each in self._segments):
             self._disk.fsync_folder("journal")
         start, stop = segment.offset_of(index), segment.end
@@ -568,7 +580,7 @@ class Journal:
             self._retired.append(segment.file)
 
     def _close_retired(self) -> None:
-        """Close removed files once no thread can be syncing them, because a closed descriptor is soon reused."""
+        """Close the files of removed segments, unless an fsync job is running that may still use their descriptors."""
         if not self._jobs:
             for file in self._retired:
                 file.close()
@@ -577,4 +589,4 @@ class Journal:
                 self._discards.append(self._disk.discard(self._obsolete))
                 self._obsolete = []
                 if len(self._discards) > 8:
-                    self._discards.pop(0)()  # The oldest removal ended long ago, so this does not block.
+                    self._discards.pop(0)()  # Bound the list by waiting for the oldest deletion, long since done.

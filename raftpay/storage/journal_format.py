@@ -6,12 +6,13 @@ A record starts at a multiple of 8 in the file, after the previous one:
 
     record crc u32, header crc u32, magic u32, length u32, index u64, term u64, durable index u64, payload, padding to 8
 
-The record crc covers everything after it up to the end of the payload. The header crc covers only magic to durable
-index, so a header can be trusted even if its payload is torn, and can be found after a bad record (`find_headers`).
-Both are seeded with the journal's random salt, so that no client can craft a payload that passes for a record.
+The record crc covers everything after it up to the end of the payload. The header crc covers only the fields from
+`magic` to `durable index`. So a header can be trusted even if its payload is torn, and can be found after a bad record
+(`find_headers`). Both crcs are seeded with the journal's random salt, so that no client can craft a payload that passes
+for a record.
 
-A power failure can leave the start of an unsynced write, in whole words of 8 bytes, and zeros after it. The padding is
-not zero, so the last word of a record shows whether the record is complete. Earlier releases padded with zeros.
+After a power failure, an unsynced write may be cut off at any multiple of 8 bytes, with zeros after the cut. The
+padding is 0xFF, so a last word of zeros reveals an incomplete record. Earlier releases padded with zeros.
 """
 
 import hashlib
@@ -62,7 +63,10 @@ def cluster_hash(cluster_id: str) -> int:
 
 
 def encode_record(salt: int, index: int, term: int, durable_index: int, payload: bytes) -> bytes:
-    """Encode one entry as a padded record. `durable_index` is the last entry known to be synced, below `index`."""
+    """Encode one entry as a padded record.
+
+    `durable_index` is the last index known to be synced, which must be below `index`.
+    """
     length = len(payload)
     fields = _FIELDS.pack(RECORD_MAGIC, length, index, term, durable_index)
     checked = _U32.pack(crc32c(fields, salt)) + fields
@@ -85,7 +89,7 @@ def decode_payload(data: bytes, position: int, salt: int, *, index: int, term: i
 
 @dataclass(frozen=True, slots=True)
 class RecordHeader:
-    """Holds the fields of a record header whose crc is correct. The record's payload may still be torn."""
+    """The fields of a record header whose crc is correct. The record's payload may still be torn."""
 
     length: int
     index: int
@@ -148,9 +152,9 @@ def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> Rec
 class SegmentHeader:
     """Identifies a journal segment. It fills the first sector of the segment's file."""
 
-    cluster: int  # The `cluster_hash` of the cluster that owns the segment.
-    number: int  # The segment's number, as in its file name.
-    first_index: int  # The log index of the segment's first entry.
+    cluster: int  # A hash of the id of the cluster that owns the segment.
+    number: int
+    first_index: int
     previous_term: int  # The term of the entry before `first_index`, or 0 before entry 1.
 
     def encode(self) -> bytes:
@@ -161,9 +165,9 @@ class SegmentHeader:
 
 
 def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader | None:
-    """Decode a segment header. Return None if it was never completely written, which leaves its crc zero.
+    """Decode a segment header, or return None if its crc is still zero because it was never completely written.
 
-    Raises CorruptionError, FormatVersionError, or DataDirectoryError if it belongs to another cluster.
+    Raises DataDirectoryError for another cluster's segment. May also raise CorruptionError or FormatVersionError.
     """
     body = data[: _SEGMENT.size + 4]
     if not any(body[-8:]):
@@ -179,7 +183,6 @@ def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader
 
 
 def check_version(name: str, version: int) -> None:
-    """Raise FormatVersionError if the file has a format version that this release does not know."""
     if version != FORMAT_VERSION:
         raise FormatVersionError(
             f"{name}: format version {version} found, {FORMAT_VERSION} expected. "
@@ -188,7 +191,6 @@ def check_version(name: str, version: int) -> None:
 
 
 def check_cluster(name: str, found: int, expected: int) -> None:
-    """Raise DataDirectoryError if the file belongs to another cluster."""
     if found != expected:
         raise DataDirectoryError(
             f"{name}: belongs to another cluster (mark {found:016x} found, {expected:016x} expected). "
@@ -197,15 +199,15 @@ def check_cluster(name: str, found: int, expected: int) -> None:
 
 
 class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
-    """Holds the journal's metadata, as stored in one slot of the superblock (superblock.py)."""
+    """The journal's metadata. The superblock file (superblock.py) stores several copies of it, called slots."""
 
-    sequence: int  # The valid slot with the highest sequence number is the current one.
+    sequence: int  # Of all valid copies, the one with the highest sequence number is current.
     cluster: int
     salt: int  # This random number seeds the crcs of all records.
     first_segment: int  # Segments with lower numbers have been compacted away.
     synced_index: int  # All entries up to this index were synced. It may lag, but is never too high.
     truncate_segment: int  # The segment in which a truncation may be incomplete, or 0 if there is none.
-    truncate_offset: int  # That truncation removes everything from this offset on, and all later segments.
+    truncate_offset: int  # The byte offset in `truncate_segment` from which that segment is being erased.
     committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
 
     def encode(self) -> bytes:
@@ -221,7 +223,7 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
             self.truncate_offset,
         )
         body += _U32.pack(crc32c(body))
-        # This field has its own crc, because the slots of earlier releases end before it.
+        # Append `committed_index` with a second crc, because earlier releases read only up to the first crc.
         body += _U64.pack(self.committed_index)
         return body + _U32.pack(crc32c(body))
 
@@ -241,9 +243,9 @@ def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
 
 
 def has_lost_sector(data: bytes, start: int, stop: int) -> bool:
-    """Return whether some sector in [start, stop) ends in zeros, so that its write seems to have been lost.
+    """Return whether some sector in [start, stop) ends in zeros, which suggests that its write was cut off.
 
-    Only a sector's last word is checked, because the kernel may write a page back while a record is being copied in.
+    Only the last 8 bytes of a sector count, because the kernel may flush a page while a record is half copied into it.
     """
     while start < stop:
         end = min(stop, start - start % SECTOR_BYTES + SECTOR_BYTES)

@@ -6,13 +6,13 @@
 2. If K > D and some sector of K ends in zeros, its write did not fully reach the disk. This is a torn tail, and is
    erased durably with everything after it. If all its sectors were written, no power failure explains the error, so the
    journal is corrupt. It is also corrupt if K or an earlier entry is found later on, as after a misdirected write.
-3. Entries kept beyond D are rewritten and synced before they are relied on, because the page cache may hold data that a
-   failed fsync of the previous process dropped. The superblock is rewritten first for the same reason: a killed process
-   may not have synced it, and a power failure could then revive a truncation that was completed long ago.
+3. Entries kept beyond D are rewritten and synced before they are relied on. After a failed fsync in the previous
+   process, they may exist only in the page cache. The superblock is rewritten first for a similar reason: a killed
+   process may not have synced it, and a power failure could then revive a truncation that was completed long ago.
 
-One ambiguity remains. Entries may be synced just before a power failure, with no later record or superblock on disk to
-prove it. If the disk then also damages one of them so that a sector ends in zeros, or wrote it to another file, it is
-taken for a torn tail. A killed process leaves no such doubt, because the superblock is still in the page cache.
+One ambiguity remains. An entry may be synced just before a power failure, with no later record or superblock on disk to
+prove that. If the disk also zeroes the end of one of its sectors, or writes the entry to the wrong file, the entry is
+mistaken for a torn tail. This cannot happen if only the process is killed, because the page cache keeps the superblock.
 """
 
 from collections.abc import Sequence
@@ -72,21 +72,21 @@ class _Fault:
     offset: int
     index: int
     reason: str
-    is_torn: bool  # True if sectors that were never written explain the fault.
+    is_torn: bool  # True if an interrupted write can explain the fault, as opposed to corruption.
 
 
 class _Scan:
-    """Holds the state of one recovery: the valid segments so far, the first fault, and how far the log was synced."""
+    """The state of one journal recovery: the valid segments so far, the first fault, and how far the log was synced."""
 
     def __init__(self, disk: Disk, superblock: Superblock) -> None:
         self.disk = disk
         self.superblock = superblock
         self.recovery = JournalRecovery()
-        self.files: list[DiskFile] = []  # All segment files that the scan has opened.
+        self.files: list[DiskFile] = []
         self.segments: list[JournalSegment] = []
         self.durable_index = superblock.now.synced_index
         self.fault: _Fault | None = None
-        # A description of a misplaced entry, which shows a misdirected write, or "" if none was found.
+        # Describes an entry that was found in the wrong place, which proves a misdirected write. It is "" if none was.
         self.misplaced = ""
 
     @property
@@ -98,7 +98,7 @@ class _Scan:
         return sorted(number for number in found if number is not None)
 
     def finish_reset(self) -> None:
-        """Complete an interrupted reset if the superblock has committed it. Otherwise delete its segment."""
+        """Finish an interrupted `Journal.reset` if the superblock names its new segment, or else delete that file."""
         if not self.disk.exists(RESET_NAME):
             return
         file = self.disk.open(RESET_NAME)
@@ -162,7 +162,7 @@ class _Scan:
             self.record_fault(segment_name(expected), 0, "the journal ends before it", is_torn=False)
 
     def read_segment(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
-        """Add a segment with its valid records to the result. Return False if none of the segment is usable."""
+        """Add a segment and its valid records to `self.segments`. Return False if none of the segment is usable."""
         now = self.superblock.now
         header = decode_segment_header(data[:SEGMENT_HEADER_BYTES], file.name, now.cluster)
         if header is None:
@@ -188,7 +188,7 @@ class _Scan:
         return True
 
     def continues(self, header: SegmentHeader) -> bool:
-        """Return whether a segment starts where the previous one ends. If not, record a fault at that end."""
+        """Return whether a segment continues the previous one. If not, record a fault at the end of the previous."""
         before = self.segments[-1]
         found, expected = (header.first_index, header.previous_term), (before.last_index + 1, before.last_term)
         if found == expected:
@@ -216,18 +216,19 @@ class _Scan:
         self.fault = _Fault(name, offset, self.next_index, reason, is_torn)
 
     def scan_later_headers(self, name: str, data: bytes, start: int) -> None:
-        """Learn from the record headers after the fault how far the journal was synced, and find misplaced entries."""
+        """Scan the record headers after a fault, to learn how far the journal was synced and find misplaced entries."""
         for place, header in find_headers(data, start, self.superblock.now.salt):
             self.durable_index = max(self.durable_index, header.durable_index)
             fault = self.fault
             if fault is None or header.index > fault.index:
                 continue
-            # The faulty entry itself is expected here: in part, or whole after an unwritten segment header.
+            # This entry is misplaced unless it sits at the fault itself. If the fault is an unwritten segment header
+            # (offset 0), the entry belongs right after that header.
             if (name, place) != (fault.name, fault.offset or SEGMENT_HEADER_BYTES):
                 self.misplaced = f"; entry {header.index} is in {name} at byte {place}, where it does not belong"
 
     def judge(self) -> None:
-        """Raise CorruptionError if the scan found a fault that is not a torn tail (rules 1 and 2)."""
+        """Raise CorruptionError if the scan found a fault, unless an unsynced, interrupted write explains it."""
         fault = self.fault
         if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.misplaced):
             return
@@ -253,13 +254,13 @@ class _Scan:
             self.erase_truncated()
 
     def write_again(self) -> None:
-        """Rewrite and fsync the entries that were kept but are not known to be synced (rule 3)."""
+        """Rewrite and fsync the entries not known to be synced, because they may exist only in the page cache."""
         for segment in self.segments:
             if segment.last_index > self.durable_index:
                 is_known = segment.first_index <= self.durable_index
                 start = segment.offset_of(self.durable_index + 1) if is_known else 0
                 segment.file.pwrite(segment.file.pread(segment.end - start, start), start)
-            # Sync older segments too, because a process may have been killed between a repair and its fsync.
+            # Sync every segment, even an unchanged one, because the last process may have died during a repair of it.
             segment.file.fdatasync()
         self.disk.fsync_folder("journal")
         last_index = self.next_index - 1
@@ -267,7 +268,6 @@ class _Scan:
             self.superblock.store_durably(synced_index=last_index)
 
     def close(self, kept: Sequence[JournalSegment] = ()) -> None:
-        """Close all files except those of the kept segments."""
         keepers = [segment.file for segment in kept]
         for file in self.files:
             if file not in keepers:
@@ -275,7 +275,6 @@ class _Scan:
 
 
 def _is_zero(data: bytes, start: int) -> bool:
-    """Return whether `data` has only zeros from `start` on."""
     for offset in range(start, len(data), len(_ZEROS)):
         stop = min(len(data), offset + len(_ZEROS))
         if not data.startswith(_ZEROS if stop - offset == len(_ZEROS) else _ZEROS[: stop - offset], offset):
@@ -284,10 +283,11 @@ def _is_zero(data: bytes, start: int) -> bool:
 
 
 def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], JournalRecovery]:
-    """Return the journal's segments in order, with all entries durable, and a report. A new journal has none.
+    """Recover the journal. Return its segments in order, with all entries durable, and a report of the repairs.
 
-    Raises CorruptionError, FormatVersionError, DataDirectoryError (another cluster's file) or StorageError. The files
-    are then unchanged, except for the superblock and for any interrupted truncation or compaction that was completed.
+    A new journal has no segments. Raises CorruptionError, FormatVersionError, DataDirectoryError (another cluster's
+    file) or StorageError. After such an error, only the superblock and any interrupted truncation or compaction have
+    been touched.
     """
     scan = _Scan(disk, superblock)
     try:

@@ -27,14 +27,12 @@ class ExpectedSegment:
     terms: "array[int]"
     # The offset just after the last entry.
     end: int
-    # True if the segment is finished, so that everything after `end` must be zero.
+    # True if nothing more will be appended to the segment. All bytes after `end` must then be zero.
     has_end: bool
 
 
 @dataclass(slots=True)
 class SegmentDamage:
-    """Lists the damage that was found in one journal segment."""
-
     # The indexes of the corrupt entries.
     entries: list[int] = field(default_factory=list)
     has_bad_header: bool = False
@@ -84,7 +82,7 @@ def _has_header(file: DiskFile, reading: ExpectedSegment) -> bool:
 
 
 def _damaged(segment: JournalSegment, first: int, last: int) -> list[int]:
-    """Return the indexes of the corrupt entries in a range. It is read at once, and entry by entry if that fails."""
+    """Return the indexes of the corrupt entries in a range. Single entries are read only if the whole range fails."""
     try:
         segment.read(first, last)
     except CorruptionError:

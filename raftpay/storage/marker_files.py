@@ -2,14 +2,15 @@
 
 - `wrong-books` says that the node's ledger diverged from the majority's. Its files are intact, so without the marker
   the next start would serve the same wrong ledger until the next comparison.
-- `restored-to` and `recovered` are left by a point-in-time restore and by `raftpay recover`. The first tells `raftpay
-  reconcile` that later payments were left out on purpose. Either tells a node that it is no standby. They are not
-  replicated because all releases must agree on the replicated state, so a node rebuilt from its peers lacks them.
-- `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up. `raftpay open` checks that
-  they are down. Backups of format 1 name them only inside their encrypted objects.
-- `standby-source` and `backup.identity` are left by `raftpay standby rejoin` if the cluster file, which a node may not
-  write, has no [standby]. They count only while [backup] names the same target.
-- `leased-targets` lists the backup targets in which this node may hold a lease, one URL per line (failover/fence.py).
+- `restored-to` is left by a point-in-time restore, and tells `raftpay reconcile` that later payments were left out on
+  purpose. `recovered` is left by `raftpay recover`. A node with either file does not act as a standby. A node rebuilt
+  from its peers lacks both, because adding them to the replicated state would break older releases.
+- `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up, so that `raftpay open` can
+  check that they are down. Backups of format 1 name those nodes only inside their encrypted objects.
+- `standby-source` and `backup.identity` make a node a standby although its cluster file has no [standby] section.
+  `raftpay standby rejoin` writes them, because a node must not edit that file. They count only while the [backup]
+  section names the same target.
+- `leased-targets` lists the backup targets in which this node might have a lease, one URL per line (failover/fence.py).
 """
 
 import logging
@@ -31,7 +32,7 @@ DIVERGED_NAME: Final = "wrong-books"
 
 
 def mark_if_diverged(disk: Disk, error: Exception) -> None:
-    """Durably mark the directory if the node stopped because its ledger diverged. Raises StorageError."""
+    """Write the marker file that blocks a restart, if `error` says that the ledger diverged. Raises StorageError."""
     if isinstance(error, DivergedLedgerError):
         try:
             save_durably(disk, DIVERGED_NAME, str(error).encode())
@@ -60,7 +61,10 @@ def save_recovered(disk: Disk) -> None:
 
 
 def may_be_standby(disk: Disk) -> bool:
-    """Return False if the operator chose where this ledger ends, so that a leftover [standby] must be ignored."""
+    """Return False if this directory comes from a point-in-time restore or from `raftpay recover`.
+
+    The operator has then chosen where the ledger ends, so the node must ignore a leftover [standby] configuration.
+    """
     return not disk.exists(_RESTORE_POINT_NAME) and not disk.exists(_RECOVERED_NAME)
 
 
@@ -118,7 +122,7 @@ LEASED_TARGETS_NAME: Final = "leased-targets"
 
 
 def record_leased_target(disk: Disk, url: str) -> list[str]:
-    """Record that this node holds a lease in the backup target `url`, unless it is "". Return the other targets."""
+    """Add `url`, unless it is "", to the backup targets where this node has a lease. Return the other ones."""
     found = _read_leased_targets(disk)
     if url and url not in found:
         _write_leased_targets(disk, [*found, url])
@@ -138,6 +142,6 @@ def _read_leased_targets(disk: Disk) -> list[str]:
 
 
 def _write_leased_targets(disk: Disk, urls: list[str]) -> None:
-    # A node must be able to start on a full disk, and the other nodes have this list too.
+    # Ignore a full disk, because the node must still start. The other nodes keep the same list.
     with suppress(DiskFullError):
         run_steps(write_file(disk, LEASED_TARGETS_NAME, ["".join(f"{url}\n" for url in urls).encode()]))

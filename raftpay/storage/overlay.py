@@ -1,10 +1,10 @@
 """Two implementations of `Disk` that keep writes in memory, on top of real files.
 
-`OverlayDisk` never changes the real files. It lets a check open a data directory with the code that starts a node,
-although opening a journal normally completes whatever a crash interrupted.
+`OverlayDisk` never changes the real files. Opening a journal normally repairs what a crash left behind. With this disk,
+a read-only check can open a data directory with the same code as a starting node.
 
-`SpillDisk` keeps new files in memory only until there is space for them. A replica opens its archive on one if the disk
-is full, so that the node can start. It is only for files that can be rebuilt.
+`SpillDisk` keeps new files in memory until the disk has space for them. A replica uses it for its history files if the
+disk is full, so that the node can start. It is only for files that can be rebuilt.
 """
 
 import os
@@ -19,8 +19,7 @@ from raftpay.storage.disk import Disk, DiskFile, Preallocation, RealDisk, RealFi
 
 
 class _Content:
-    """Holds a file's whole content in `written` once it has been changed. None means that the file on disk is
-    current."""
+    """The content of one overlay file. `written` has all its bytes once it has been changed, and is None until then."""
 
     __slots__ = ("written",)
 
@@ -81,12 +80,11 @@ class OverlayFile:
 
 
 def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
-    """Return an open file with this content that exists only in memory."""
     return OverlayFile(name, _Content(bytearray().join(parts)), None)
 
 
 class OverlayDisk:
-    """Reads a real folder, but keeps all changes in memory. Unchanged files show other processes' writes."""
+    """Reads a real folder, but keeps all changes in memory. Files that it has not changed are read live from disk."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -166,7 +164,7 @@ class OverlayDisk:
 
     def _open_real(self, name: str) -> RealFile:
         try:
-            # Open the file read-only, because a copy may be on read-only storage.
+            # Open the file read-only, because the folder may be a copy on read-only storage.
             return RealFile(os.open(self.root / name, os.O_RDONLY | os.O_CLOEXEC), name)
         except OSError as error:
             raise storage_error(error, f"opening {name} in {self.root}") from error
@@ -201,7 +199,7 @@ class SpillDisk:
         self._unmade: set[str] = set()
 
     def write_back(self) -> Steps:
-        """Move the files that are in memory to the disk. Raises DiskFullError, after which it can be tried again."""
+        """Move the files that are in memory to the disk. After a DiskFullError, this may be called again."""
         for name in sorted(self._files):
             if (file := self._files.get(name)) is not None:
                 if self.disk.free_bytes() < 2 * file.size():
@@ -260,7 +258,7 @@ class SpillDisk:
             self.disk.fsync_folder(folder)
 
     def free_bytes(self) -> int:
-        """Return the free space, or 0 while spilling, so that no optional work creates more files in memory."""
+        """Return the free space, or 0 while new files go to memory, which makes callers skip optional files."""
         return 0 if self.is_spilling else self.disk.free_bytes()
 
     def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preallocation:

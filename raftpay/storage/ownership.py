@@ -1,7 +1,7 @@
-"""Gives the files that root creates to the owner of the folder in which they are created.
+"""When running as root, gives each newly created file to the user who owns its folder.
 
-Data files are private to their owner. If a command run with sudo left one owned by root, the service's user could no
-longer start the node. Only newly created files change their owner, and no symbolic link is followed.
+Data files are readable only by their owner. If a command run with sudo left a file owned by root, the service's user
+could no longer start the node. Only newly created files change their owner, and no symbolic link is followed.
 """
 
 import os
@@ -13,7 +13,7 @@ def inherit_owner(created: int | Path, folder: Path) -> None:
     """When running as root, give a new file or folder (a descriptor or a path) to the owner of `folder`."""
     if os.geteuid() != 0:
         return
-    # Some file systems have no owners, or do not let root change them.
+    # Ignore errors, because some file systems have no owners or do not let root change them.
     with suppress(OSError):
         owner = folder.stat()
         if owner.st_uid != 0:
@@ -21,7 +21,7 @@ def inherit_owner(created: int | Path, folder: Path) -> None:
 
 
 def inherit_owner_below(folder: Path) -> None:
-    """When running as root, give all files below a newly filled folder, including hard links, to its owner."""
+    """When running as root, give every file below `folder`, even a hard link, to the owner of `folder`."""
     if os.geteuid() != 0:
         return
     with suppress(OSError):
@@ -45,7 +45,7 @@ def make_folders(path: Path, mode: int = 0o700) -> list[Path]:
     """Create a folder and its missing parents, each with its parent's owner. Return those created. Raises OSError."""
     created = []
     for folder in reversed([folder for folder in (path, *path.parents) if not folder.exists()]):
-        # Another process may create the folder first.
+        # Ignore the error if another process has just created the folder.
         with suppress(FileExistsError):
             folder.mkdir(mode=mode)
             inherit_owner(folder, folder.parent)

@@ -2,7 +2,7 @@
 
 
 class PayloadCache:
-    """Holds the payloads of all entries from index `first` to the last, without gaps, up to a limit in bytes."""
+    """Caches the payloads of all entries from index `first` to the journal's end, up to a limit in bytes."""
 
     __slots__ = ("_bytes", "_bytes_max", "_payloads", "first")
 

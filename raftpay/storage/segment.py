@@ -12,7 +12,7 @@ from raftpay.storage.journal_format import REBUILD_ADVICE, SEGMENT_HEADER_BYTES,
 
 _ZEROS = bytes(ZERO_SLICE_BYTES)
 _SHORT_BYTES = 64 * 1024
-# A reset writes its new first segment under this name, and renames it once the superblock refers to it.
+# `Journal.reset` writes its new first segment under this name, and renames it once the superblock refers to it.
 RESET_NAME = "journal/reset.tmp"
 
 
@@ -33,7 +33,7 @@ def erase(file: DiskFile, start: int, stop: int) -> None:
 
 
 class JournalSegment:
-    """Holds an open segment file, and the offset and term of each entry in it."""
+    """An open segment file of the journal, with the offset and term of each entry in it."""
 
     __slots__ = (
         "_salt",
@@ -74,7 +74,7 @@ class JournalSegment:
 
     @property
     def has_short_entries(self) -> bool:
-        """Return whether the entries are so short that zero-filling the next segment saves more time than it takes."""
+        """Return whether the average entry is under 64 KiB. Only then is zero-filling the next segment worthwhile."""
         return self.end < _SHORT_BYTES * len(self.offsets)
 
     def offset_of(self, index: int) -> int:
@@ -89,7 +89,10 @@ class JournalSegment:
         del self.terms[index - self.first_index :]
 
     def last_fitting(self, first: int, last: int, bytes_max: int) -> int:
-        """Return the last index up to `last` for which the records from `first` fit in `bytes_max`, or `first - 1`."""
+        """Return the highest index, at most `last`, such that the records from `first` to it fit in `bytes_max`.
+
+        Returns `first - 1` if not even one record fits.
+        """
         place = first - self.first_index
         limit = self.offsets[place] + bytes_max
         if self.offset_of(last + 1) <= limit:

@@ -1,8 +1,8 @@
-"""Stores snapshot files: they are written atomically, read back before they count, and verified at every read.
+"""Stores snapshot files. Each is written atomically, read back before it is used, and verified at every read.
 
 The state machine gives the bytes their meaning, and the `raft` package decides when to take a snapshot. A file has a
 header, data blocks with a crc each, and a final crc of all the data. The header lists the immutable history files that
-the state needs. Older files are named indirectly, through immutable list files, so that a snapshot stays small.
+the state needs. To keep the header small, older history files are named in *list files*, and the header names those.
 
 1. A snapshot is written under a temporary name, synced and renamed. Its folder is synced, and the file is read back.
    Only then does it become `newest`.
@@ -36,7 +36,7 @@ LIST_SUFFIX: Final = ".list"
 class StateFile(msgspec.Struct, frozen=True, array_like=True):
     """Identifies an immutable history file that a snapshot needs, by its path and the SHA-256 of its content.
 
-    Decoding accepts only paths inside the archive, because the list may come from a peer.
+    Decoding accepts only paths inside the folder `archive`, because the name may come from a peer.
     """
 
     name: Annotated[str, msgspec.Meta(pattern=r"^archive/[0-9A-Za-z][0-9A-Za-z._-]*$")]
@@ -53,17 +53,17 @@ def encode_list(files: list[StateFile]) -> bytes:
 
 
 def decode_list(name: str, data: bytes) -> list[StateFile]:
-    """Decode a list file into the history files that it names. Raises CorruptionError if its crc is wrong."""
+    """Decode a file that lists history files. Raises CorruptionError if its crc is wrong."""
     if crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
         raise CorruptionError(f"{name}: the crc is wrong")
     return _decoder.decode(data[4:])
 
 
 def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateFile, bool]]:
-    """Yield each file with whether it is present, and follow each present list file by the files that it names.
+    """Yield (file, is_present) for each file. After a present `.list` file, also yield the files that it names.
 
-    A corrupt list counts as missing. So does a list with another digest than expected, unless all its files are
-    present: it may name another node's copies of the same rows, which no peer can supply.
+    A corrupt list counts as missing. A list with an unexpected digest counts as present only if all its files are. It
+    may name another node's copies of the same history, which no peer could supply.
     """
     for file in files:
         is_here, listed = disk.exists(file.name), list[tuple[StateFile, bool]]()
@@ -79,7 +79,7 @@ def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[
 
 
 def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
-    """Return the missing files to fetch next. List files come first, because they name the older history."""
+    """Return the missing files to fetch next: the `.list` files if there are any, as they name further files."""
     return [file for file in lacking if file.name.endswith(LIST_SUFFIX)] or lacking
 
 
@@ -105,7 +105,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     term: int
     # The encoded cluster configuration at that entry.
     members: bytes
-    # The immutable history files, and lists of such files, that the state needs.
+    # The immutable history files that the state needs. A `.list` file among them names further history files.
     files: list[StateFile]
 
 
@@ -129,7 +129,7 @@ class SnapshotInfo:
 
 @dataclass(slots=True)
 class SnapshotResult:
-    """Receives the verified snapshot from steps that run in the background and so cannot return it."""
+    """Carries the verified snapshot out of a generator that runs in the background and so cannot return it."""
 
     info: SnapshotInfo | None = None
 
@@ -139,7 +139,7 @@ def snapshot_name(index: int, term: int) -> str:
 
 
 def part_name(digest: bytes) -> str:
-    """Return the temporary name of a file that is being fetched. It is the same after a restart."""
+    """Return the temporary name for fetching the file with this digest. It stays the same across restarts."""
     return f"{FOLDER}/{digest.hex()}{_PART_SUFFIX}"
 
 
@@ -154,7 +154,8 @@ class SnapshotStore:
     previous: SnapshotInfo | None = None
     # The name of each snapshot that was found corrupt, with the reason.
     damaged: list[tuple[str, str]] = field(default_factory=list)
-    # The partly fetched files whose fsync may have failed before, and which must be rewritten (rule 4).
+    # Partly fetched files whose fsync may have failed. Their data may be only in the page cache, so they are rewritten
+    # before the next fsync.
     suspect_parts: set[str] = field(default_factory=set)
 
     @classmethod
@@ -170,7 +171,7 @@ class SnapshotStore:
             if name.endswith(".tmp"):
                 disk.remove(name)
         store.suspect_parts = {name for name in names if name.endswith(_PART_SUFFIX)}
-        # Sync the folder before relying on its files, because a killed process may have renamed them without that.
+        # Sync the folder before relying on its files. A killed process may have renamed them and not synced it.
         disk.fsync_folder(FOLDER)
         for name in sorted((name for name in names if name.endswith(".snap")), reverse=True):
             if store.previous is not None:
@@ -196,10 +197,10 @@ class SnapshotStore:
         yield from self._verify(name, written)
 
     def lacking(self, part: str, files: list[StateFile]) -> Steps:
-        """Append to `files` the history files that a fetched snapshot needs and this disk lacks, once per digest.
+        """Append to `files` the history files that the fetched snapshot `part` needs and that are not on this disk.
 
-        The files in a list are found only once the list itself is here. If `part` is no snapshot, it is removed and
-        CorruptionError is raised.
+        Each digest appears once. The files that a `.list` file names are reported only after that list has been
+        fetched. If `part` is not a valid snapshot, it is removed and CorruptionError is raised.
         """
         file = self.disk.open(part)
         try:
@@ -214,7 +215,7 @@ class SnapshotStore:
         files += lacking.values()
 
     def receive(self, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
-        """Verify a fetched snapshot and rename it into place. An invalid one is removed, with CorruptionError."""
+        """Verify a fetched snapshot and rename it into place. If it is invalid, remove it and raise CorruptionError."""
         yield from self._sync_part(part)
         yield
         try:
@@ -250,7 +251,7 @@ class SnapshotStore:
         put_in_place(self.disk, part, wanted.name)
 
     def _sync_part(self, part: str) -> Steps:
-        """Make a fetched file durable, or remove it and raise StorageError (rule 4)."""
+        """Make a fetched file durable. If the fsync fails, remove the file and raise StorageError."""
         file = self.disk.open(part)
         try:
             if part in self.suspect_parts:
@@ -267,14 +268,15 @@ class SnapshotStore:
         self.suspect_parts.discard(part)
 
     def adopt(self, info: SnapshotInfo) -> list[str]:
-        """Register a verified snapshot, and return the obsolete snapshot files for the caller to `forget`.
+        """Register a verified snapshot, and return the names of the obsolete snapshots, for the caller to delete.
 
-        Files newer than `newest` are not obsolete: they were written or fetched meanwhile, and are adopted next.
+        Files newer than `self.newest` are not returned. They were written or fetched meanwhile, and are registered
+        next.
         """
         if self.newest is None or info.index > self.newest.index:
             self.previous, self.newest = self.newest, info
         elif info.index == self.newest.index:
-            self.newest = info  # A peer's snapshot of the same entry has replaced the file.
+            self.newest = info  # A peer's snapshot at the same index has overwritten the file, so use its details.
         newest = self.newest.name
         kept = {newest, self.previous.name} if self.previous is not None else {newest}
         self.damaged = []
@@ -316,7 +318,6 @@ class SnapshotStore:
             file.close()
 
     def parts(self) -> list[str]:
-        """Return the names of all partly fetched files."""
         names = (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER))
         return [name for name in names if name.endswith(_PART_SUFFIX)]
 
@@ -347,7 +348,7 @@ class SnapshotStore:
         return written.info
 
     def _verify(self, name: str, written: SnapshotResult, open_file: OpenFile | None = None) -> Steps:
-        """Verify a whole snapshot file, and store its description in `written`. Raises CorruptionError."""
+        """Verify a whole snapshot file, and store its SnapshotInfo in `written.info`. Raises CorruptionError."""
         file = (open_file or self.disk.open)(name)
         try:
             header, offset = _read_header(file, name, self.cluster)
@@ -397,7 +398,7 @@ def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeade
     if len(head) < _HEAD.size + _CRC.size or head[:8] != _MAGIC:
         raise _damaged(name, 0, "it does not begin like a snapshot")
     _, version, length = _HEAD.unpack_from(head)
-    # The header can list the files of a whole history, so only the file's size limits its length.
+    # The header has no fixed size limit, because it can list any number of history files.
     if length > file.size():
         raise _damaged(name, _HEAD.size, "the header's length is wrong")
     body = file.pread(length, len(head))
@@ -417,7 +418,10 @@ def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeade
 
 
 def _read_block(file: DiskFile, name: str, offset: int) -> tuple[bytes, int, int]:
-    """Return a block's data, its crc and the offset after it. The end block has no data, and the crc of all data."""
+    """Return a block's data, its crc, and the offset after it.
+
+    The last block of a file has no data, and its crc covers the data of all earlier blocks.
+    """
     head = file.pread(_BLOCK.size, offset)
     if len(head) < _BLOCK.size:
         raise _damaged(name, offset, "the file ends here")

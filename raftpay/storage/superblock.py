@@ -1,13 +1,13 @@
-"""The journal's superblock: a small preallocated file (`journal/marks`) with three slots of metadata.
+"""The journal's superblock: a small preallocated file (`journal/marks`) with three copies, or *slots*, of metadata.
 
-It holds what the records cannot: the salt of their crcs, which segments are compacted away, a truncation that may be
-incomplete, and how far the journal was synced and committed. The valid slot with the highest sequence number counts,
-and the hint slot wins a tie.
+The metadata is the salt of the records' crcs, which segments are compacted away, any unfinished truncation, and how far
+the journal was synced and committed. The valid slot with the highest sequence number is current. The third slot wins a
+tie.
 
 `store_durably` writes the first two slots and syncs after each, so that neither a torn write nor a flipped bit brings
-back an older state. `store` writes a hint without a sync. A hint survives a killed process, but a power failure may
-tear it, so it has the third slot to itself. It keeps the sequence number of the last durable write, because earlier
-releases do not know that slot, and their durable writes must win.
+back an older state. `store` writes only the third slot, without a sync. That write survives a killed process, but a
+power failure may tear it. `store` does not raise the sequence number, because earlier releases ignore the third slot,
+and their next durable write must take precedence over it.
 """
 
 from collections.abc import Sequence
@@ -33,14 +33,14 @@ _HINT_SLOT: Final = 2
 
 
 class Superblock:
-    """Holds the open superblock file, and its current content in `now`."""
+    """The open superblock file, which stores the journal's metadata. `now` is its current content."""
 
     __slots__ = ("_durable_slots", "_file", "now")
 
     def __init__(self, file: DiskFile, now: SuperblockSlot, durable_slots: Sequence[int] = _DURABLE_SLOTS) -> None:
         self._file = file
         self._durable_slots = (
-            durable_slots  # The two durable slots in the order of writing: the older or damaged slot first.
+            durable_slots  # Durable writes go to these two slots in this order, the older or damaged one first.
         )
         self.now = now
 
@@ -67,7 +67,7 @@ class Superblock:
     def open(cls, disk: Disk, cluster: int) -> "Superblock | None":
         """Open the superblock, or return None if it was never completely written.
 
-        Raises CorruptionError, FormatVersionError, or DataDirectoryError if it belongs to another cluster.
+        Raises DataDirectoryError for another cluster's file. May also raise CorruptionError or FormatVersionError.
         """
         if not disk.exists(SUPERBLOCK_NAME):
             return None
@@ -103,11 +103,11 @@ class Superblock:
         try:
             self._write(_HINT_SLOT)
         except DiskFullError:
-            # Only a copy-on-write file system can be full here, and losing a hint is harmless.
+            # The file is preallocated, so this happens only on copy-on-write file systems. The update is optional.
             return
 
     def store_durably(self, **changes: int) -> None:
-        """Update these fields durably, by writing and syncing the two durable slots one after the other."""
+        """Update these fields durably. Two copies are written and synced in turn, so that a crash leaves one intact."""
         for place in self._durable_slots:
             self.now = replace(self.now, sequence=self.now.sequence + 1, **changes)
             self._write(place)

@@ -11,7 +11,7 @@ from typing import Final
 # These errors mean that data is unreadable: the medium failed, or the file system found a wrong checksum.
 UNREADABLE: Final = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
-# Zeros are written in pieces of this size. The kernel may cache a larger write as one huge page, which slows fsyncs.
+# Zeros are written in pieces of this size, as the kernel may cache a larger write in a huge page, which slows fsyncs.
 ZEROS: Final = bytes(128 * 1024)
 
 
@@ -22,7 +22,7 @@ def sync_file(fd: int) -> None:
 
 
 def is_sync_plain() -> bool:
-    """Return whether `sync_file` is just Linux's fdatasync, which fault injection has not wrapped."""
+    """Return whether `sync_file` only calls Linux's fdatasync. This is False if fault injection has wrapped it."""
     return sys.platform == "linux" and type(vars(os).get("fdatasync")) is BuiltinFunctionType
 
 
@@ -33,15 +33,15 @@ def sync_folder(fd: int) -> None:
 
 
 def _try_full_sync(fd: int) -> bool:
-    """Flush the drive's cache with F_FULLFSYNC, which fsync on macOS does not do. Return False if unsupported."""
-    # Avoid getattr, which builds an exception for a missing name, and would do so on every commit.
+    """Flush the drive's cache with macOS's F_FULLFSYNC, because its fsync does not. Return False if unsupported."""
+    # This runs on every commit, and `getattr` would be slower where the name is missing.
     command = vars(fcntl).get("F_FULLFSYNC")
     if command is None:
         return False
     try:
         fcntl.fcntl(fd, command)
     except OSError as error:
-        # Do not fall back after a real failure, because a second sync that succeeds would prove nothing.
+        # Fall back to a plain fsync only if the call is unsupported. After a real failure, an fsync proves nothing.
         if error.errno not in _UNSUPPORTED:
             raise
         return False
