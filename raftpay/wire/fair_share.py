@@ -9,9 +9,10 @@ from typing import Final
 
 
 class FairShare:
-    """Counts how much of a limit each caller uses.
+    """Tracks how much of a shared resource each caller uses.
 
-    One caller alone may use the whole limit. Others can then still take an equal share, up to twice the limit in total.
+    Any caller may take more while the total stays within the limit. Beyond the limit, a caller may still take up to its
+    equal share of the limit, as long as the total stays within twice the limit.
     """
 
     def __init__(self) -> None:
@@ -31,19 +32,19 @@ class FairShare:
         return self.total + amount <= 2 * limit and (self._used.get(name, 0) + amount) * callers <= limit
 
 
-# Each caller may use this much time per event loop iteration, plus the rest of the request that exceeds it.
+# Each caller's requests may run this long in one event loop iteration. A request that has begun is not interrupted.
 TURN_BUDGET_S: Final = 0.01
 
 
 class LoopTimeBudget:
     """Limits the time that each caller's requests take in one iteration of the event loop.
 
-    A caller may have a thousand connections. Once its budget is used up, they wait in line for a later iteration.
+    The budget covers all connections of a caller. Once it is used up, those connections wait for a later iteration.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        # `_used_s` has each caller's time in this iteration, and `_waiting` the callbacks that resume its work.
+        # By caller name: the time used in this iteration, and the callbacks that resume the caller's waiting work.
         self._used_s: dict[str, float] = {}
         self._waiting: dict[str, dict[Callable[[], None], None]] = {}
 
@@ -58,14 +59,14 @@ class LoopTimeBudget:
         return self._used_s.get(name, 0.0) < TURN_BUDGET_S
 
     def try_start(self, name: str, resume: Callable[[], None]) -> bool:
-        """Return whether the caller has time left. If it has none, `resume` is called once it has."""
+        """Return whether the caller has time left in this iteration. If not, call `resume` once it has time again."""
         if self.has_time(name):
             return True
         self._waiting.setdefault(name, {})[resume] = None
         return False
 
     def _next_turn(self) -> None:
-        # Time beyond the budget is carried over, so a caller with a long request sits out the next iterations.
+        # Carry over any time beyond the budget, so that a caller with a long request skips the next iterations.
         self._used_s = {name: used_s - TURN_BUDGET_S for name, used_s in self._used_s.items() if used_s > TURN_BUDGET_S}
         if self._used_s:
             self._loop.call_soon(self._next_turn)

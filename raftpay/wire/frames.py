@@ -20,7 +20,7 @@ from raftpay.errors import FrameError
 
 _HEADER: Final = struct.Struct(">II")
 HEADER_BYTES: Final = _HEADER.size
-# Long payloads are split into frames of this size. One such frame takes 13 ms on a link of 20 Mbit/s.
+# Long payloads are split into frames of this size. An urgent message waits for one such frame: 13 ms at 20 Mbit/s.
 PIECE_BYTES: Final = 32 * 1024
 _FLAGS_SHIFT: Final = 28
 _LENGTH: Final = (1 << _FLAGS_SHIFT) - 1
@@ -43,7 +43,6 @@ def encode_frame(payload: bytes | memoryview, flags: int = 0) -> bytes:
 
 
 def encode_frames(payload: bytes, priority: FramePriority) -> list[bytes]:
-    """Split the payload into as many frames as it needs."""
     if len(payload) <= PIECE_BYTES:
         return [encode_frame(payload, priority)]
     view, starts = memoryview(payload), range(0, len(payload), PIECE_BYTES)
@@ -78,7 +77,7 @@ class Outbox:
 class FrameDecoder:
     """Reassembles payloads from a stream of frames.
 
-    `frame_bytes_max` is the longest payload that is accepted. The owner may raise it once the peer is known.
+    `frame_bytes_max` is the size of the longest accepted payload. It may be increased once the peer is known.
     """
 
     def __init__(self, frame_bytes_max: int) -> None:
@@ -107,7 +106,7 @@ class FrameDecoder:
         while (start := position + HEADER_BYTES) <= size:
             word, crc = _HEADER.unpack_from(received, position)
             flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
-            # This is the fast path, because most frames hold a whole payload.
+            # Most frames contain a whole payload. Those skip the slower checks of `_continued`.
             is_whole = flags < len(self._begun) and not self._begun[flags] and length <= self.frame_bytes_max
             begun = self._begun[flags] if is_whole else self._continued(flags, length)
             if start + length > size:

@@ -12,15 +12,17 @@ from typing import Final
 from raftpay.errors import ConfigError
 
 FILES_MIN: Final = 256
-# The node keeps this many descriptors for itself: 64 for lookup files, 64 for peers before their hello, and 64 for
-# journal segments, snapshots, peers, backups and the event loop.
+# The file descriptors that a node keeps back from clients: 64 for history index files, 64 for peers that have not yet
+# identified themselves, and 64 for journal segments, snapshots, peers, backups and the event loop.
 _OWN_FILES: Final = 192
-# With TLS, an unauthenticated connection is in one of three states: in a handshake at either port, or before login.
+# With TLS, descriptors are set aside for three kinds of unauthenticated connection: a handshake on the peer port, a
+# handshake on the client port, and a client that has not logged in yet.
 _CALLER_KINDS: Final = 3
 _CALLER_SHARE: Final = 16
-# At most this many extra lookup files stay open if descriptors are left over. Each takes about 10 kB of memory.
+# If descriptors are left over, at most this many more history index files stay open. Each takes about 10 kB of memory.
 _SPARE_FILES_MAX: Final = 960
-# Try these limits if the hard limit is refused. macOS reports none, but refuses values above kern.maxfilesperproc.
+# These limits on open files are tried if the system refuses its own hard limit. macOS reports an infinite hard limit,
+# but refuses values above kern.maxfilesperproc.
 _FALLBACKS: Final = (65_536, 24_576, 10_240)
 
 
@@ -35,12 +37,15 @@ def raise_file_limit() -> int:
 
 
 def unauthenticated_max(wanted: int) -> int:
-    """Return the cap on one kind of unauthenticated connections: `wanted`, or less under a low file limit."""
+    """Return how many unauthenticated connections of one kind to allow: `wanted`, or fewer if descriptors are few."""
     return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _CALLER_SHARE)
 
 
 def clients_max(files_max: int, *, has_tls: bool) -> int:
-    """Return how many clients may connect under a file limit. Raises ConfigError if it is too low for a node."""
+    """Return how many clients may connect if the process may open `files_max` files.
+
+    Raises ConfigError if `files_max` is too low to run a node.
+    """
     if files_max < FILES_MIN:
         raise ConfigError(
             f"this process may open {files_max} files, and a node needs at least {FILES_MIN}. Raise the hard limit: "
@@ -51,7 +56,7 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
 
 
 def spare_files(connections_max: int) -> int:
-    """Return how many extra lookup files may stay open: up to half of the descriptors that clients leave unused."""
+    """Return how many more history index files may stay open: at most half the descriptors that clients leave over."""
     files_max = max(FILES_MIN, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
     return max(0, min(_SPARE_FILES_MAX, (clients_max(files_max, has_tls=True) - connections_max) // 2))
 
@@ -71,7 +76,7 @@ class LogThrottle:
         self._suppressed = 0
 
     def should_log(self, now_s: float) -> bool:
-        """Record an event at the caller's time `now_s`, and return whether it should get its own log line."""
+        """Record an event that happened at `now_s`, and return whether it should get its own log line."""
         if now_s >= self._next_s and not self._suppressed:
             self._next_s = now_s + LOG_EVERY_S
             return True
@@ -79,7 +84,10 @@ class LogThrottle:
         return False
 
     def take_suppressed_count(self, now_s: float) -> int:
-        """Return and reset the count of unlogged events if it is time to log it, else 0. Call this regularly."""
+        """Return and reset the number of events that were not logged, or return 0 if no summary is due yet.
+
+        Call this regularly.
+        """
         if now_s < self._next_s:
             return 0
         suppressed, self._suppressed = self._suppressed, 0

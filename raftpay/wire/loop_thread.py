@@ -1,8 +1,7 @@
-"""Gives the blocking client an event loop on a real thread, even if gevent or eventlet has patched the standard
-library.
+"""Runs the blocking client's event loop on a real thread, even under gevent's or eventlet's monkey-patching.
 
-A patched `threading.Thread` is a greenlet. A loop inside one would block all other greenlets, appear to them as their
-running loop, and live on in a forked child. Neither library is imported here unless the program has imported it.
+A patched `threading.Thread` is a greenlet. An event loop inside a greenlet would block all other greenlets, would
+appear to them as their own running loop, and would survive a fork. This module never imports either library itself.
 """
 
 import _socket
@@ -36,7 +35,7 @@ def patched_by() -> Literal["gevent", "eventlet", ""]:
     return ""
 
 
-def _original(name: str) -> Any:  # Any: the result is a function of the module _thread.
+def _original(name: str) -> Any:
     if patched_by() == "gevent":
         return sys.modules["gevent.monkey"].get_original("_thread", name)
     module = sys.modules["eventlet.patcher"].original("_thread") if patched_by() else import_module("_thread")
@@ -72,18 +71,17 @@ def start_thread(name: str, target: Callable[[Join], None]) -> None:
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop in the thread that will run it. It uses uvloop if installed, which halves call overhead."""
+    """Create an event loop, with uvloop if it is installed. Call this in the thread that will run the loop."""
     return _Loop()
 
 
 class _Loop(_BaseLoop):
-    """An event loop that resolves host names in threads of its own.
+    """An event loop that resolves host names in threads of its own, because neither built-in pool is safe here.
 
     asyncio's thread pool may consist of greenlets, and delays the interpreter's exit. libuv's thread pool crashes a
     forked child when the child exits.
     """
 
-    # Any: asyncio's many options are passed through.
     async def create_connection(  # type: ignore[override]  # only as `dial` and aiohttp call it
         self, make_protocol: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
@@ -97,7 +95,7 @@ class _Loop(_BaseLoop):
 
     def close(self) -> None:
         super().close()
-        # Patched sockets have created a hub for this thread. Destroy it, or its descriptors would leak.
+        # gevent and eventlet create a hub (their own event loop) per thread. Destroy it, or its descriptors would leak.
         if patched_by() == "gevent":
             sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         elif patched_by() == "eventlet":

@@ -4,7 +4,8 @@ It handles only the envelope: `[0, id, method, params]` for a request, and `[1, 
 Params and result stay encoded until their reader calls `decode_value` with its own type. So a batch of events, sent as
 one msgpack bin, passes through without becoming objects.
 
-1. Any bytes yield messages or a ProtocolError, and memory use stays proportional to `message_bytes_max`.
+1. Whatever bytes arrive, the decoder returns messages or raises ProtocolError. Its memory use stays proportional to
+   `message_bytes_max`.
 2. After a ProtocolError from `feed`, the message boundaries are lost, so the connection is closed.
 3. A ProtocolError from `decode_value` concerns one message. It is answered, and the connection stays open.
 4. A notification (`[2, method, params]`) is a ProtocolError on purpose. It can get no reply, so a payment sent that way
@@ -21,16 +22,16 @@ from msgspec import Meta, Raw, Struct
 
 from raftpay.errors import ProtocolError
 
-# These map the first byte of a msgpack integer, and of a bin, to the size of the value or length that follows it.
+# For the first byte of a msgpack integer or bin, these give the size of the value or length field that follows.
 _NUMBER_BYTES: Final = {0xCC: 1, 0xCD: 2, 0xCE: 4}
 _LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
 
 
 def batch_length(data: bytes) -> int | None:
-    """Return the total length of a request whose only parameter is a bin, judging by its first bytes.
+    """Return the total length of a request from its first bytes, if its only parameter is a msgpack bin.
 
-    Our client sends batches in this form, so they can be collected without scanning megabytes. Return None if the
-    request has another form, or too few bytes have arrived.
+    raftpay's client sends batches in this form, so the node need not scan megabytes to find their end. Returns None if
+    the request has another form, or if too few bytes have arrived.
     """
     if data[:2] != b"\x94\x00" or len(data) < 3:
         return None
@@ -54,7 +55,7 @@ class PartialBatch:
         self.received, self._length = len(data), length
 
     def feed(self, data: bytes) -> tuple[bytes, bytes] | None:
-        """Add received bytes. Once the request is complete, return it and the bytes after it; until then, None."""
+        """Add received bytes. Return (the request, any bytes after it) once the request is complete, or else None."""
         lacking = self._length - self.received
         self._parts.append(data[:lacking])
         self.received += len(self._parts[-1])
@@ -64,13 +65,13 @@ class PartialBatch:
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 METHOD_LENGTH_MAX: Final = 64
 MESSAGE_ID_MAX: Final = 2**32 - 1
-# The buffer of the msgpack boundary scanner never shrinks, so one that grew past this size is replaced when empty.
+# A msgpack.Unpacker never shrinks its buffer. If the buffer has grown past this size, the idle Unpacker is replaced.
 BORDER_BUFFER_BYTES: Final = 256 * 1024
 
 # A message is a msgpack array of four elements, which nearly all encoders begin with this byte.
 _MESSAGE_START: Final = 0x94
 _NOTIFICATION_START: Final = 0x93
-# A message may also begin with an array 16 or array 32 header. This maps their first bytes to their sizes.
+# A message may also begin with one of msgpack's longer array headers. This maps their first bytes to their sizes.
 _LONG_HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5}
 # A node that requires certificates sends a TLS alert, which begins with this byte, to a client without TLS.
 _TLS_ALERT: Final = 0x15
@@ -83,7 +84,7 @@ _REASONS: Final = {
     "method_not_found": "unsupported",
 }
 
-# A request's parameters are an array, given as a sequence, as a Struct, or already encoded.
+# A request's parameters are sent as a msgpack array. They may be given as a sequence, a Struct, or encoded bytes.
 Params = Sequence[object] | Struct | Raw
 MessageId = Annotated[int, Meta(ge=0, le=MESSAGE_ID_MAX)]
 T = TypeVar("T")
@@ -106,10 +107,11 @@ class RpcError(Struct, frozen=True):
     message: str = ""
     # With "not_leader", the leader's client address ("host:port") if it is known.
     leader: str | None = None
-    # For a request that can never succeed, the `code` and `field` of errors.Rejected. Older releases send neither.
+    # If the request can never succeed, `reason` is a fixed word that says why, and `field` names the invalid argument.
+    # Older releases send neither.
     reason: str = ""
     field: str = ""
-    # For a lost cursor, the `rewind_to` and `sequence` of errors.CursorLost.
+    # If a change feed cursor was lost in a restore, this is the cursor and sequence number of the last surviving event.
     rewind: tuple[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -132,16 +134,16 @@ class RpcDecoder:
 
     def __init__(self, message_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self.message_bytes_max = message_bytes_max
-        # This unpacker only finds message boundaries. Its skip() builds no objects and can resume, so a message that
-        # arrives in pieces is scanned once. Its own size limit is off, because this class enforces one.
+        # This unpacker only finds where messages end. Its skip() builds no objects and resumes where it stopped, so
+        # each byte is scanned once. Its size limit is off, because this class enforces its own.
         self._borders = msgpack.Unpacker(read_size=4096, max_buffer_size=0)
         # The bytes that were received and not yet returned. They start at the first byte of a message.
         self._buffer = bytearray()
         # The position of the buffer's first byte in the stream that was fed to the unpacker.
         self._buffer_start = 0
-        # The largest number of bytes that the unpacker has held.
+        # The most bytes that the unpacker has buffered at once. An unpacker that grew large is replaced.
         self._buffer_size_peak = 0
-        # A large batch request that is being received. The buffer is empty meanwhile.
+        # A large request that is still arriving and whose length is known. Its bytes bypass `self._buffer`.
         self._batch: PartialBatch | None = None
 
     @property
@@ -152,7 +154,7 @@ class RpcDecoder:
     def feed(self, data: bytes) -> list[RpcMessage]:
         """Take bytes as they arrive, and return the messages that are now complete, in order.
 
-        Raises ProtocolError if the bytes are no valid message, or a too long one. The caller closes the connection.
+        Raises ProtocolError for an invalid or too long message. The caller must then close the connection.
         """
         if self._batch is not None:
             whole_batch = self._batch.feed(data)
@@ -162,11 +164,11 @@ class RpcDecoder:
             message = _decode_message(whole_batch[0])
             return [message, *self.feed(whole_batch[1])] if whole_batch[1] else [message]
         if not self._buffer and 0 < len(data) <= self.message_bytes_max and data[0] == _MESSAGE_START:
-            # Usually the data is exactly one message. Decoding it directly costs a third of finding boundaries first.
+            # Usually the data is exactly one message, so try to decode it directly, which is three times as fast.
             try:
                 return [_MESSAGE_DECODER.decode(data)]
             except (ValueError, RecursionError):
-                # The data is part of a message, several messages, or garbage.
+                # The data is not exactly one message. It may be the start of a large batch.
                 length = batch_length(data)
             if length is not None and len(data) < length <= self.message_bytes_max:
                 self._batch = PartialBatch(data, length)
@@ -235,7 +237,6 @@ def _decode_message(data: bytes) -> RpcMessage:
     try:
         return _MESSAGE_DECODER.decode(data)
     except (ValueError, RecursionError) as error:
-        # ValueError covers msgspec's errors and UnicodeDecodeError.
         raise ProtocolError(f"a message is neither a request nor a response: {error}") from error
 
 
@@ -244,11 +245,10 @@ def encode_request(message_id: int, method: str, params: Params) -> bytes:
 
 
 def encode_response(message_id: int, result: object) -> bytes:
-    """Return the bytes of a successful response."""
     return _ENCODER.encode((1, message_id, None, result))
 
 
-def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]:  # Any: whatever can be encoded
+def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]:
     """Encode a list as a msgpack array, yielding after each `count` items. Empties the list to save memory."""
     data = bytearray(b"\xdd" + len(items).to_bytes(4))
     while items:
@@ -261,9 +261,10 @@ def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]
 def encode_error(message_id: int, code: str, message: str, *, leader: str | None = None) -> bytes:
     """Encode an error response. `leader` ("host:port") is given only with the code "not_leader".
 
-    `code` may be followed by "/REASON" if the reason is not the usual one. New reasons do not get new codes, because
-    older clients would take those for an unknown outcome. The reason `cursor` may be followed by "/CURSOR/SEQUENCE".
-    For an invalid request, `message` begins with the name of the field at fault, if there is one.
+    `code` has the form "CODE", "CODE/REASON" or "CODE/cursor/CURSOR/SEQUENCE". A reason is needed only if it is not the
+    default for that code. New kinds of error get a new reason and not a new code, because older clients treat an
+    unknown code as an unknown outcome. For an invalid request, `message` begins with the name of the field at fault, if
+    any.
     """
     code, _, reason = code.partition("/")
     reason, *place = reason.split("/")
@@ -279,10 +280,10 @@ def with_reason_and_field(error: RpcError) -> RpcError:
 
 
 def decode_value(decoder: msgspec.msgpack.Decoder[T], data: Raw | bytes | memoryview) -> T:
-    """Decode params, a result or a bin of events with the caller's typed decoder.
+    """Decode a request's params, a response's result, or a batch of events with the given typed decoder.
 
-    Raises ProtocolError naming the field and what was expected there. A decoder of a concrete type never yields msgpack
-    extension types. Decoding to list[Raw] costs 70 bytes per element, so check `array_length` first.
+    Raises ProtocolError, which names the invalid field. A decoder of a concrete type never returns msgpack extension
+    types. Before decoding to list[Raw], check `array_length`, because each element costs 70 bytes of memory.
     """
     try:
         return decoder.decode(data)
@@ -291,9 +292,9 @@ def decode_value(decoder: msgspec.msgpack.Decoder[T], data: Raw | bytes | memory
 
 
 def array_length(data: Raw | bytes | memoryview) -> int:
-    """Return the number of elements that the msgpack array at the start of data claims, without reading them.
+    """Return the element count in the header of the msgpack array that `data` begins with.
 
-    Raises ProtocolError if there is no array.
+    Raises ProtocolError if `data` does not begin with an array.
     """
     view = memoryview(data)
     first = view[0] if view else 0

@@ -22,21 +22,21 @@ UNACKNOWLEDGED_MS_MAX: Final = 5000
 # TCP keepalive starts after this many idle seconds, probes every 10 s, and gives up after 6 probes. Without it, the
 # connections of clients that lost power would stay open forever.
 IDLE_S_MAX: Final = 60
-# The kernel may buffer as much unsent data as the link carries in this time, since urgent messages cannot overtake that
-# data. This keeps a fast link busy while the loop applies a batch, and adds little delay on a slow link.
+# The kernel's send buffer is limited to what the link can carry in this many seconds, because urgent messages cannot
+# overtake buffered data. That is enough to keep a fast link busy while the event loop applies a batch.
 UNSENT_S: Final = 0.05
 UNSENT_BYTES_MIN: Final = 128 * 1024
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
-# These are the length of struct tcp_info (linux/tcp.h) through tcpi_delivery_rate, and the offset of that u64 field.
+# Linux's struct tcp_info is read up to this length, which includes the u64 tcpi_delivery_rate at the offset below.
 _TCP_INFO_BYTES: Final = 168
 _DELIVERY_RATE: Final = 160
 # The offset of the u32 field tcpi_total_retrans in struct tcp_info.
 _TOTAL_RETRANS: Final = 100
-# Each of these TCP options is None on systems that lack it. macOS calls the first TCP_KEEPALIVE.
+# Each of these TCP options is None on systems that lack it. On macOS, TCP_KEEPIDLE is named TCP_KEEPALIVE.
 _TCP_KEEPIDLE: Final[int | None] = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
 _TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
-# A Python that was built for old systems, as conda's is, lacks this constant of linux/tcp.h.
+# Some Python builds, such as conda's, lack this constant, so fall back to its value in linux/tcp.h.
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 
 P = TypeVar("P", bound=asyncio.Protocol)
@@ -52,8 +52,8 @@ async def listen(
 ) -> "Listener":
     """Accept connections at "host:port". Raises ConfigError if the port is not available.
 
-    `key` is "peer" or "client", the address's key in the cluster file. `tls` returns the context for each new
-    connection. Hosts for which `is_expected` is true get their TLS handshakes before others.
+    `key` is the address's name in the cluster file, "peer" or "client", for the error message. `tls` returns the
+    context for each new connection. Hosts for which `is_expected` is true get their TLS handshakes before others.
     """
     host, port = split_address(address)
     handshakes = None if tls is None else Handshakes(make_protocol, tls, is_expected)
@@ -65,7 +65,7 @@ async def listen(
             f"cannot listen for {key}s on {address}: {error.strerror or error}. "
             f"Stop what uses the port, or change `{key}` of this node in every node's cluster file"
         ) from error
-    # Accepted connections inherit the options of their listening socket.
+    # Turn on TCP keepalive for the listening sockets. Accepted connections inherit these options.
     for listener in server.sockets:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         _tune(listener, _TCP_KEEPIDLE, IDLE_S_MAX)
@@ -75,7 +75,7 @@ async def listen(
 
 
 class Listener:
-    """Holds a listening socket, and the TLS handshakes that are in progress on it."""
+    """A listening socket, and the TLS handshakes that are in progress on it."""
 
     def __init__(self, server: asyncio.AbstractServer, handshakes: Handshakes | None) -> None:
         self._server, self._handshakes = server, handshakes
@@ -152,10 +152,10 @@ def try_reserve_port(host: str, port: int) -> socket.socket | None:
     """
     held = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        # Like a server, ignore the lingering connections of an earlier owner, but not a listener.
+        # Count the port as free even if closed connections still linger on it, as a real server would.
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind((host, port))
-        # Two sockets with SO_REUSEADDR may share a port until one of them listens.
+        # Listen as well, because otherwise another socket with SO_REUSEADDR could still bind the port.
         held.listen(1)
     except OSError:
         held.close()
@@ -176,7 +176,7 @@ class SendBuffer:
             self._socket = raw
 
     def adapt_to_link(self) -> None:
-        """Resize the send buffer to what the link carries in UNSENT_S. Called when the buffer is full."""
+        """Resize the send buffer to what the link carries in UNSENT_S seconds. Call this when the buffer is full."""
         if self._socket is None or _TCP_INFO is None:
             return
         info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES)
@@ -196,7 +196,7 @@ class SendBuffer:
 
 
 def _tune(connection: socket.socket, option: int | None, value: int) -> None:
-    """Set a TCP option if the system has it. Errors are ignored, because macOS refuses after a connection reset."""
+    """Set a TCP option if the system has it. Errors are ignored, because macOS raises one on a reset connection."""
     if option is not None:
         with suppress(OSError):
             connection.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -1,10 +1,10 @@
-"""TLS certificates and trust: which are accepted, and what a refusal means. tls_transport.py moves the bytes.
+"""Loads TLS certificates, decides which to trust, and explains refusals. tls_transport.py encrypts the connections.
 
 Nodes identify themselves with certificates from the nodes' CA, and clients with certificates from the clients' CA. A
 certificate carries the name of a node or client, never an address, so a host may move. Only TLS 1.3 is accepted.
 
-The folder of a certificate such as `node-n1.crt` or `client-alice.crt` also holds its `.key` file and the trusted CAs:
-`nodes-ca.crt`, and for nodes `clients-ca.crt`.
+The folder of a certificate such as `node-n1.crt` or `client-alice.crt` also contains its `.key` file and the trusted CA
+`nodes-ca.crt`. A node's folder contains `clients-ca.crt` too.
 """
 
 import _ssl
@@ -48,7 +48,8 @@ _REASONS: Final = {
 class TlsContext(ssl.SSLContext):
     """An SSL context that tracks its `connections`, so that they can be closed when a CA is no longer trusted."""
 
-    # Use the C-level properties. Those of `ssl` recurse forever if gevent or eventlet patches it after this import.
+    # Use the properties of the C class. Those of ssl.SSLContext recurse forever if gevent or eventlet patches `ssl`
+    # later.
     minimum_version = vars(_ssl._SSLContext)["minimum_version"]
     verify_flags = vars(_ssl._SSLContext)["verify_flags"]
     verify_mode = vars(_ssl._SSLContext)["verify_mode"]
@@ -64,7 +65,7 @@ class OutgoingTls:
     context: TlsContext
     # The other side's certificate must have this name.
     name: str
-    # The client logs in with this token instead of a certificate, unless it is empty.
+    # If this is not empty, the client logs in with this token instead of a certificate.
     token: str = ""
 
 
@@ -78,7 +79,7 @@ def client_name(cluster_id: str, client: str, role: str = "") -> str:
     return f"{client}.{role}.clients.{cluster_id}.raftpay" if role else f"{client}.clients.{cluster_id}.raftpay"
 
 
-def client_in(certificate: dict[str, Any] | None) -> tuple[str, str] | None:  # Any: as the ssl module gives it
+def client_in(certificate: dict[str, Any] | None) -> tuple[str, str] | None:
     """Return the name and role in a client's certificate, or None if it is not a client's certificate."""
     return client_of(names_in(certificate))
 
@@ -93,9 +94,10 @@ def client_of(names: Sequence[str]) -> tuple[str, str] | None:
 
 
 def client_tls(certificate: Path | str, token: str = "") -> OutgoingTls:
-    """Load a client's TLS settings. The files are read each time, so new ones need no restart. Raises ConfigError.
+    """Load a client's TLS settings from disk. Raises ConfigError.
 
-    `certificate` is a certificate or a `.token` file. If `token` is given, it may be any file beside `nodes-ca.crt`.
+    `certificate` is the path of a certificate or of a `.token` file. If `token` is given, the path only serves to find
+    `nodes-ca.crt` in the same folder. Nothing is cached, so renewed files need no restart.
     """
     path = Path(certificate)
     if not token and path.suffix == ".token":
@@ -116,40 +118,40 @@ def explain(error: ssl.SSLError) -> TlsError:
     return TlsError(_REASONS.get(error.reason or "", f"TLS failed: {error.reason or error}"))
 
 
-def names_in(certificate: dict[str, Any] | None) -> list[str]:  # Any: as the ssl module gives it
+def names_in(certificate: dict[str, Any] | None) -> list[str]:
     """Return the DNS names in a certificate, which is given as `getpeercert` returns it."""
     return [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"]
 
 
 class NodeTls:
-    """Holds a running node's TLS contexts. A reload replaces them all together, after testing the new certificate.
+    """A running node's TLS contexts. `reload` tests the new certificate, and then replaces all contexts together.
 
     `expires_s` is the Unix time at which the node's certificate or its CA expires, whichever is first.
     `cas_fingerprint` is equal on nodes that trust the same CAs.
     """
 
     def __init__(self, cluster_id: str, node: str, certificate: Path) -> None:
-        """Load the node's certificate and the CAs. Raises ConfigError, like `reload`."""
         self._cluster_id, self._node, self._certificate = cluster_id, node, certificate
         # All contexts that connections may still use, including those from before a reload.
         self._contexts: WeakSet[TlsContext] = WeakSet()
-        # The expiry time of the certificate that each client last showed. Only the CA can add names to this.
+        # By client name, the expiry time of the certificate last shown. The names are CA-signed, which bounds this
+        # dict.
         self._clients: dict[str, float] = {}
         self.reload()
 
     def reload(self) -> int:
-        """Reload the certificate files, close the connections that rely on a dropped CA, and return their number.
+        """Reload the certificate files, and close the connections that rely on a CA that is no longer trusted.
 
-        Raises ConfigError, and changes nothing, if something is wrong with the files.
+        Returns how many were closed. Raises ConfigError, and changes nothing, if a file is missing or invalid.
         """
         dialling = _context(ssl.PROTOCOL_TLS_CLIENT, self._certificate, NODES_CA)
         peers = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, NODES_CA)
-        # Trust the nodes' CA too, because commands on a node's host connect with the node's certificate.
+        # The client port trusts the nodes' CA too, because commands on a node's host use the node's certificate.
         clients = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, CLIENTS_CA, NODES_CA)
         tokens = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, CLIENTS_CA, NODES_CA)
         tokens.verify_mode = ssl.CERT_OPTIONAL
         own = self._test_handshake(peers, dialling)
-        # While a CA is being replaced there are two, and only the one that expires later matters.
+        # Use the latest expiry among the trusted CAs. There are two of them while a CA is being replaced.
         authorities = max(ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in dialling.get_ca_certs())
         self.expires_s = min(ssl.cert_time_to_seconds(own["notAfter"]), authorities)
         self._dialling, self.accepting_peers = dialling, peers
@@ -171,7 +173,7 @@ class NodeTls:
         return sorted(soon)[:_EXPIRING_CLIENTS_MAX]
 
     def _close_distrusted(self, trusted: set[bytes]) -> int:
-        """Close the connections whose context trusts a CA that is no longer trusted, and return their number."""
+        """Close the connections that were set up with a CA that is not in `trusted`, and return their number."""
         closed = 0
         for context in self._contexts:
             if not trusted.issuperset(context.get_ca_certs(binary_form=True)):
@@ -184,12 +186,11 @@ class NodeTls:
         """Return the TLS settings for dialling the named peer."""
         return OutgoingTls(self._dialling, node_name(self._cluster_id, node))
 
-    def name_mismatch(self, certificate: dict[str, Any] | None, node: str) -> str:  # Any: as the ssl module gives it
+    def name_mismatch(self, certificate: dict[str, Any] | None, node: str) -> str:
         """Return why this certificate does not belong to the named node, or "" if it does."""
         expected, names = node_name(self._cluster_id, node), names_in(certificate)
         return "" if expected in names else f"the caller claims to be {node}, its certificate is for {names}"
 
-    # Any: as the ssl module gives it
     def _test_handshake(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
         """Test the node's certificate by an in-memory handshake with itself, and return the certificate."""
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -219,14 +220,14 @@ def _context(protocol: int, certificate: Path, *authorities: str, shows_certific
     context = TlsContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
-    # Newer Pythons are strict by default. Set it everywhere, so that all members judge a certificate alike.
+    # Only newer Pythons verify strictly by default. Always do so, so that all nodes accept the same certificates.
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        # The session ticket tells the dialling side that its certificate was accepted.
+        # Send one session ticket, because its arrival tells a TLS 1.3 client that its certificate was accepted.
         context.num_tickets = 1
     reading, key = certificate, certificate.with_suffix(".key")
     try:
-        # Pass an empty password, or OpenSSL would ask for one on the terminal.
+        # The empty password keeps OpenSSL from prompting on the terminal for an encrypted key.
         if shows_certificate:
             context.load_cert_chain(certificate, key, password="")
         for authority in authorities:

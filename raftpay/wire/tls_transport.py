@@ -1,9 +1,9 @@
 """A TLS layer for asyncio connections, with limits on the handshakes of unauthenticated clients.
 
-The TLS of asyncio and uvloop is not used, because it calls the protocol only after the handshake. Clients that never
-finish one would not be counted, and a wrong certificate would be an unhandled error. uvloop also takes 256 KiB for each
-read. Here the protocol is created once the other side is known. Until then, `Handshakes` limits the number of
-connections and the time that they get.
+The built-in TLS of asyncio and uvloop tells the application nothing until a handshake has succeeded. So clients that
+never finish one could not be counted, and a wrong certificate would be an unhandled error. uvloop's TLS also allocates
+256 KiB for each read. Here, `Handshakes` limits the number and the time of unfinished handshakes, and the application's
+protocol is created only once a handshake has succeeded.
 """
 
 import asyncio
@@ -21,44 +21,44 @@ from raftpay.wire.tls import TlsContext, explain
 logger = logging.getLogger("raftpay.wire")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
-# At most this many handshakes are open on a port. A new one evicts the oldest, so quick clients get in during a flood.
-# A lower limit would cost more, because an evicted client dials again.
+# At most this many TLS handshakes may be in progress on a port. A new one evicts the oldest, so quick clients still get
+# in during a flood. A lower limit would cause more work, because evicted clients reconnect.
 HANDSHAKES_MAX: Final = 1024
-# Handshakes on a port get this share of the event loop's time, so that payments never wait for a thousand of them. Up
-# to UNUSED_S_MAX seconds of unused time may be spent at once, so that clients reconnect quickly after an election.
+# TLS handshakes on a port may use this share of the event loop's time, so that a flood of them cannot delay payments.
+# After a quiet period they may use up to UNUSED_S_MAX seconds' worth of that share at once, so that clients reconnect
+# quickly after an election.
 HANDSHAKES_SHARE: Final = 0.1
 UNUSED_S_MAX: Final = 3.0
-# At most this many refusals are logged within _REFUSALS_WINDOW_S, and only one for each host and reason.
+# At most this many failed handshakes are logged within _REFUSALS_WINDOW_S, and only one for each host and reason.
 REFUSALS_LOGGED_MAX: Final = 100
 _REFUSALS_WINDOW_S: Final = 3600.0
 # OpenSSL reads and writes at most one TLS record, of this size, at a time.
 _RECORD_BYTES: Final = 16 * 1024
-# Every TLS handshake begins with this byte. Anything else gets an alert at once, because OpenSSL would wait for more.
+# Every TLS handshake begins with this byte. A client that sends another is refused at once, without waiting for more.
 _HANDSHAKE: Final = b"\x16"
 _ALERT: Final = b"\x15\x03\x03\x00\x02\x02\x46"
 _WRITE_BYTES: Final = 256 * 1024
 
 MakeProtocol = Callable[[], asyncio.Protocol]
-# A function that says whether a connection from this host is expected, as it is from a known peer.
+# A function that says whether a host is a known peer, whose TLS handshakes get priority.
 IsExpected = Callable[[str], bool]
 
 
 def _is_whole_record(data: bytes) -> bool:
-    """Return whether `data` holds a whole TLS record, whose 5-byte header ends with the length of the rest."""
+    """Return whether `data` begins with a complete TLS record. The 5-byte header ends with the body's length."""
     return len(data) >= 5 and len(data) >= 5 + int.from_bytes(data[3:5], "big")
 
 
 def _host_of(transport: asyncio.BaseTransport) -> str:
-    """Return the IP address of a connection's other side."""
     address = transport.get_extra_info("peername")
     return str(address[0]) if address else "unknown"
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """Encrypts one connection. It is the transport for the application's protocol, and the protocol for the socket.
+    """Adds TLS to one connection. It acts as the socket's protocol, and as the application's transport.
 
-    `on_handshake_done` is called once, with None or the reason for the failure. `on_step` is called when more of the
-    handshake has arrived, and must call `continue_handshake` sooner or later.
+    `on_handshake_done` is called once, with None or the error. `on_step` is called whenever more handshake bytes have
+    arrived, and must call `continue_handshake`, either at once or later.
     """
 
     def __init__(
@@ -77,18 +77,19 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._is_dialled = server_name is not None
         # False until `continue_handshake` is first called. Until then the connection costs little memory and no CPU.
         self.has_begun = False
-        # The bytes that the client has sent before the handshake began.
+        # The first bytes from the client, which are collected until they form a whole TLS record.
         self._first = b""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject
-        # The other side's certificate, saved after the handshake, because OpenSSL may withhold it during a key update.
-        self._certificate: dict[str, Any] | None = None  # Any: as the ssl module gives it
+        # The other side's certificate. It is saved because `getpeercert` can fail later, during a TLS key update.
+        self._certificate: dict[str, Any] | None = None
         self._below: asyncio.Transport | None = None
-        # On an outgoing connection, the bytes received since our handshake ended. They show if the server accepts us.
+        # On an outgoing connection, the bytes received after our side of the handshake finished. The first whole record
+        # among them shows whether the server accepted our certificate.
         self._verdict: bytes | None = None
         # The application's protocol, which is None until the handshake has succeeded.
         self._protocol: asyncio.Protocol | None = None
-        # Why the connection is ending. If this is set before `connection_made`, that aborts the connection.
+        # The error that is ending the connection. If it is already set, `connection_made` aborts the connection.
         self._error: OSError | None = None
         # True once the other side has closed its TLS stream.
         self._has_ended = False
@@ -96,7 +97,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # ---- events from the connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # This is a cast, because uvloop's transports do not inherit from asyncio's.
+        # The cast is needed because uvloop's transports do not inherit from asyncio's.
         self._below = cast(asyncio.Transport, transport)
         if self._error is not None:
             self.abort()
@@ -133,7 +134,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._deliver(received)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # Break the reference cycle with the protocol, which would keep the connection until a garbage collection.
+        # Drop the reference to the protocol. The cycle would keep this connection in memory until a garbage collection.
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             protocol.connection_lost(self._error or exc)
@@ -151,8 +152,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def continue_handshake(self) -> None:
         """Continue the handshake as far as the received bytes allow.
 
-        In TLS 1.3 the client finishes first, and may still be refused. So it waits for the server's next record, which
-        is a session ticket or an alert.
+        In TLS 1.3 the client finishes its handshake before the server has checked the client's certificate. So a client
+        also waits for the server's next record, which is a session ticket on success and an alert on refusal.
         """
         if not self.has_begun:
             self.has_begun, self._first = True, b""
@@ -183,7 +184,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._verdict = None
         protocol = self._protocol = self._make_protocol()
         self._on_handshake_done(self, None)
-        # Drop these callbacks, because they may refer to the protocol and so form a reference cycle with us.
+        # Delete the callbacks, because they may refer to the protocol and so form a reference cycle.
         del self._make_protocol, self._on_handshake_done
         protocol.connection_made(self)
         self._deliver(received)
@@ -194,7 +195,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         with contextlib.suppress(ssl.SSLWantReadError):
             while part := self._tls.read(_RECORD_BYTES):
                 parts.append(part)
-                # Stop when nothing is pending, because an unneeded read costs an exception.
+                # Stop as soon as no data is left, because a further read would raise an exception, which is slow.
                 if not self._incoming.pending and not self._tls.pending():
                     break
             else:
@@ -223,7 +224,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     # ---- calls from the protocol
 
-    def write(self, data: Any) -> None:  # Any: asyncio accepts any bytes-like object.
+    def write(self, data: Any) -> None:
         assert self._below is not None
         if self._below.is_closing():
             return
@@ -232,13 +233,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             while left:
                 left = left[self._tls.write(left[:_WRITE_BYTES]) :]
                 self._below.write(self._outgoing.read())
-        except ssl.SSLError as error:  # The other side stopped in the middle of a TLS protocol message.
+        except ssl.SSLError as error:  # A write fails if the other side has left a TLS protocol message unfinished.
             self._fail(error)
 
     def close(self) -> None:
         if self._below is None or self._below.is_closing():
             return
-        # `unwrap` sends a close notification, and raises because the other side's has not arrived.
+        # `unwrap` sends TLS's close notification. It then raises because the reply has not arrived, which is harmless.
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
@@ -248,7 +249,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._below is not None:
             self._below.abort()
         elif self._error is None:
-            # The connection was only just accepted, so `connection_made` will abort it.
+            # There is no socket yet. Setting an error makes `connection_made` abort the connection.
             self._error = ConnectionAbortedError("closed before it was made")
 
     def give_up(self, reason: str) -> None:
@@ -259,9 +260,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def is_closing(self) -> bool:
         return self._below is None or self._below.is_closing()
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: this is asyncio's signature.
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "peercert":
-            # This is empty if the other side showed no certificate. A connection without TLS gives None.
+            # The result is {} if the other side showed no certificate. Only a connection without TLS gives None.
             return self._certificate
         return default if self._below is None else self._below.get_extra_info(name, default)
 
@@ -284,8 +285,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 class Handshakes:
     """Limits and schedules the TLS handshakes that are in progress on one port.
 
-    `context` is called for each connection, because certificates may be reloaded. Hosts for which `is_expected` is true
-    go first.
+    `context` returns the TLS context for each new connection, so that reloaded certificates take effect. Handshakes
+    from hosts for which `is_expected` is true have priority.
     """
 
     def __init__(
@@ -295,8 +296,8 @@ class Handshakes:
         self._loop = asyncio.get_running_loop()
         # The handshakes in progress, oldest first, each with its timeout timer.
         self._under_way: dict[TlsTransport, asyncio.TimerHandle] = {}
-        # The handshakes that wait for CPU time, and whether each is from an expected host. `_turn` is the timer for the
-        # next step, which may run from `_paid_s` on.
+        # `_waiting` has the handshakes that wait for CPU time, and whether each is from a known peer. `_paid_s` is the
+        # time at which they may use the CPU again, and `_turn` is the timer for that moment.
         self._waiting: dict[TlsTransport, bool] = {}
         self._turn: asyncio.TimerHandle | None = None
         self._paid_s = 0.0
@@ -334,8 +335,8 @@ class Handshakes:
     def _take_turn(self) -> None:
         self._turn = None
         if self._waiting:
-            # Prefer expected hosts, then handshakes that have progressed, which few do in a flood. Among equals take
-            # the newest, because a client that has waited long may have given up.
+            # Serve known peers first, and then handshakes that have already begun, since few in a flood get that far.
+            # Among equals take the newest, because a client that has waited long may have given up.
             latest = reversed(self._waiting)
             transport = max(latest, key=lambda caller: (self._waiting[caller], caller.has_begun))
             del self._waiting[transport]
@@ -355,7 +356,7 @@ class Handshakes:
         self._waiting.pop(transport, None)
         if transport in self._under_way:
             self._under_way.pop(transport).cancel()
-        # Log only TLS errors, because a monitor may connect every few seconds to see whether the port is open.
+        # Do not log a connection that simply closed. It is probably a monitor that checks whether the port is open.
         if not isinstance(error, TlsError):
             return
         now_s = self._loop.time()
