@@ -18,15 +18,16 @@ from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Trans
 Event = Account | Transfer | Transaction | TransactionSettlement
 Some = TypeVar("Some", bound=Event)
 
-# One call sends up to this many events, and has its own deadline. A longer linked chain gets a batch to itself.
+# One batch has up to this many events, and gets its own timeout. Only a longer linked chain makes a larger batch.
 BATCH_EVENTS: Final = 500
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
 def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
-    """Send the events and yield each with its outcome, stopping at a refused import. Resending is safe.
+    """Send the events and yield each with its outcome. It is safe to send the same events again.
 
-    Raises ConfigError, before anything is sent, if imported events are out of order.
+    Sending stops at the first imported event that is refused. Raises ConfigError, before anything is sent, if imported
+    events are not in timestamp order.
     """
     _check_order(events)
     for batch in batches(events):
@@ -55,8 +56,8 @@ def _is_imported(event: Event) -> bool:
 
 
 def _check_order(events: Iterable[Event]) -> None:
-    # Accounts and transfers are ordered by timestamp separately, so remember the last event of each kind.
-    last: dict[bool, Any] = {}  # Any: only imported events are read, and they have a timestamp.
+    # Remember the last account and the last transfer separately, because each kind has its own timestamp order.
+    last: dict[bool, Any] = {}
     for event in events:
         before, last[isinstance(event, Account)] = last.get(isinstance(event, Account)), event
         if before is None or isinstance(event, Transaction | TransactionSettlement) or not _is_imported(event):
@@ -76,7 +77,8 @@ def _check_order(events: Iterable[Event]) -> None:
 def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], list[Outcome[Result]]]]:
     """Send a batch of imported events in parts, and yield each part with its outcomes.
 
-    New events get a dry run first, so that nothing after a refused event is created.
+    New events are first tried in a dry run. Only those before the first refusal are then created, because a refused
+    import could never be added once a later one exists.
     """
     look_up = client.lookup_accounts if isinstance(batch[0], Account) else client.lookup_transfers
     try:
@@ -86,7 +88,8 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
     for is_known, group in groupby(_chains(batch), lambda chain: any(event.id in known for event in chain)):
         chains = list(group)
         part: list[Any] = [event for chain in chains for event in chain]
-        # A chain without an end is a dry run: the ledger tries it up to the first refusal, then rolls it back.
+        # Make a dry run by flagging every event LINKED. The ledger tries such an unterminated chain up to its first
+        # refusal, and always rolls it back.
         tried = [] if is_known else [*_create(client, [replace(one, flags=one.flags | _LINKED) for one in part])]
         bad = next((at for at, one in enumerate(tried[:-1]) if one.result.wire_name != "linked_event_failed"), None)
         good = len(part) if bad is None else max(end for end in accumulate(map(len, chains), initial=0) if end <= bad)
@@ -96,7 +99,7 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
             yield [part[bad]], [tried[bad]]
 
 
-def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any: the type varies by batch.
+def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:
     if isinstance(batch[0], TransactionSettlement):
         return [transact(client, one, sent_before=True) for one in batch]
     if isinstance(batch[0], Account):
@@ -107,7 +110,10 @@ def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any:
 
 
 def batches(events: Iterable[Some]) -> list[list[Some]]:
-    """Split events into batches of one kind, keeping imports apart. Raises ConfigError for an impossible chain."""
+    """Split events into batches of one type, each either all imported or not at all.
+
+    Raises ConfigError if a linked chain mixes types or is too long.
+    """
     found: list[list[Some]] = []
     for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), _is_imported(chain[0]))):
         found.append([])

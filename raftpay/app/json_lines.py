@@ -20,7 +20,7 @@ from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfe
 
 _KINDS: Final[dict[str, type[Event]]] = {"transaction": Transaction, "transfer": Transfer, "account": Account}
 _LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
-# The keys of amounts end in "_minor", because a bare 1234 could mean 1234.00 or 12.34.
+# In JSON, the name of each amount field gets the suffix "_minor", because a bare 1234 could mean 1234.00 or 12.34.
 _NAMES: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit", "balance_min", "balance_max")}
 
 
@@ -40,7 +40,7 @@ def event_in(line: str) -> Event:
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
         is_settlement = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
         event: Event = _read(TransactionSettlement if is_settlement else _KINDS[kind], found[kind])
-    except (ValueError, RecursionError, Rejected) as error:  # ValueError covers msgspec's errors too.
+    except (ValueError, RecursionError, Rejected) as error:
         raise ConfigError(str(error)) from error
     return event
 
@@ -79,7 +79,10 @@ def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
 
 @cache
 def _nullable(kind: type[Struct]) -> set[str]:
-    """Return the keys for which null means "not given". A transaction may have null keys of a settlement too."""
+    """Return the JSON keys that may be null, which means "not given".
+
+    A Transaction and a TransactionSettlement share one JSON form, so each accepts the other's keys if they are null.
+    """
     return (
         {*_keys(Transaction), *_keys(TransactionSettlement)}
         if kind in (Transaction, TransactionSettlement)
@@ -87,7 +90,7 @@ def _nullable(kind: type[Struct]) -> set[str]:
     )
 
 
-def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: the types depend on `kind`.
+def _read(kind: type[Struct], given: dict[str, Any]) -> Any:
     known = _keys(kind)
     fields: dict[str, object] = {}
     for key, value in given.items():
@@ -108,7 +111,7 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: the types d
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)
 
 
-def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object:  # Any: `expected` is a type.
+def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object:
     if key in _LISTS:
         return [_read(_LISTS[key], item) for item in msgspec.convert(value, list[dict[str, Any]])]
     if key != "flags":

@@ -3,8 +3,8 @@
 Giving the end of one period as the start of the next leaves no gap and no overlap.
 
 Figures are final if they cover only closed days. Days are closed by value date, in the ledger's own time zone. Callers
-must read the period lock before the figures: if a period is closed between the two reads, the figures must not pass for
-final.
+must read the last closed day first and the figures second. In the other order, a period could be closed between the two
+reads, and outdated figures would be reported as final.
 """
 
 import re
@@ -29,14 +29,17 @@ class Period:
     last: int = TIME_MAX
     # These are the time zones in which the user gave the start and the end.
     zones: tuple[tzinfo, tzinfo] = field(default=(UTC, UTC), compare=False)
-    # These are the first and last value date (each None for no bound). A period by booking time has None instead.
+    # For a period by value date, its first and last day, where None means no bound. It is None for other periods.
     days: tuple[date | None, date | None] | None = None
-    # This is the UTC offset of the ledger's days, if the report needs it.
+    # The UTC offset of the ledger's days. It is 0 if the report does not use the ledger's days.
     offset_minutes: int = 0
 
     @classmethod
     def between(cls, begin: str | None, end: str | None) -> Self:
-        """Return the period from `begin` to just before `end`. A date as `end` includes that day. Raises Rejected."""
+        """Return the period from `begin` to just before `end`. Raises Rejected if either is invalid.
+
+        If `end` is a date without a time, the period includes that whole day.
+        """
         if begin is None and end is None:
             return cls()
         first = 0 if begin is None else in_range(_read(begin, "from").start)
@@ -55,9 +58,9 @@ class Period:
         return cls(times.first, times.last, (zone, zone), days, offset_minutes)
 
     def value_date(self, transfer: TransferRecord) -> str | None:
-        """Return the value date to show for a transfer.
+        """Return the value date to show for a transfer, or None to show none.
 
-        Without a date of its own, that is its booking day if this period uses the ledger's days, and otherwise None.
+        A transfer without a value date shows its booking day if this period is by value date or has a UTC offset.
         """
         own = str(transfer.value_date) if transfer.value_date else None
         if not self.days and not self.offset_minutes:
@@ -66,14 +69,16 @@ class Period:
         return min(own or booked, booked)
 
     def local(self, time: int) -> str:
-        """Format a time as ISO 8601 in the zone of the period's nearer end, since daylight saving may change
-        between."""
+        """Format a time as ISO 8601, in the time zone of whichever end of the period is nearer.
+
+        The two ends can have different UTC offsets because of daylight saving time.
+        """
         at = datetime.fromtimestamp(time // 10**9, self.zones[self.last - time < time - self.first])
         return at.isoformat().replace("+00:00", "Z")
 
 
 def as_of(text: str) -> int:
-    """Parse the time for a balance: an instant, or the last nanosecond of a date. Raises Rejected."""
+    """Parse the time at which to read a balance. A plain date means the end of that day. Raises Rejected."""
     start, end = _read(text, "at")
     return in_range(max(start, end - 1))
 
@@ -86,9 +91,9 @@ def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> Balan
 
 
 def day_of(text: str, name: str) -> date:
-    """Parse a plain date. Raises Rejected if the text has a time or a zone, which would have to be ignored."""
+    """Parse a plain date. Raises Rejected if the text also has a time of day or a time zone."""
     start, end = _read(text, name)
-    # 9999-12-31 often stands for "no end". It has no next day, so it does not parse as 24 hours long.
+    # A plain date parses as a range of 24 hours. The exception is 9999-12-31, which often stands for "no end".
     is_day = end - start == 86_400 * 10**9 or text == str(date.max)
     if not is_day or zone_of(text) is not UTC or re.search(r"([Zz]|UTC|[+-]00:?(00)?)\s*$", text):
         complaint = f"found {text!r}, expected a date such as 2026-01-31, without a time or a zone"
@@ -109,7 +114,7 @@ def in_range(time: int) -> int:
 
 
 class Finality(NamedTuple):
-    """Says whether a report's figures are final, with a notice for the reader. A report without an end has none."""
+    """Whether a report's figures are final, and a notice that says why. The notice is "" for an open-ended report."""
 
     is_final: bool = False
     notice: str = ""

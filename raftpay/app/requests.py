@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, AccountFlag, Transaction, Transfer, TransferFlag
 
-Fields = Mapping[str, Any]  # The values are Any because each interface has already checked their types.
+Fields = Mapping[str, Any]  # The parsed fields of a request, whose types are already checked.
 
 
 class TransactionSettlement(Struct, frozen=True):
-    """A request to post or void all open holds of a transaction. The client looks up those holds when it sends it."""
+    """A request to post or void all open holds of a transaction. The client finds those holds before it sends."""
 
     id: str
     posts: str = ""
@@ -35,7 +35,8 @@ class TransactionSettlement(Struct, frozen=True):
 def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
     """Build an Account. An overdraft limit, even of 0, implies the flag DEBITS_MUST_NOT_EXCEED_CREDITS.
 
-    The exception is a 0 from a file for an account with the opposite flag, where it is just a filled-in column.
+    There is one exception. In a file, a limit of 0 is ignored for an account with CREDITS_MUST_NOT_EXCEED_DEBITS,
+    because a CSV column often has a value in every row.
     """
     get, limit = fields.get, _number(fields.get("overdraft_limit"))
     flags = _bits(AccountFlag, get("flags", ()))
@@ -48,9 +49,9 @@ def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
 def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
     """Build a Transfer. `kind` is a flag implied by the command or route, such as POST_PENDING.
 
-    A transfer without an amount takes the whole amount of its target.
+    If the amount is missing, the ledger uses the whole amount of the transfer's target.
     """
-    # The fields are listed by hand, because a loop over them slows the gateway's batches by a tenth.
+    # Each field is read explicitly, because a loop over the fields would slow the gateway's batches by a tenth.
     get = fields.get
     return Transfer(
         get("id") or "",
@@ -70,9 +71,9 @@ def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
 
 
 def transaction_of(fields: Fields) -> Transaction:
-    """Build a Transaction from finished legs and conditions. Raises Rejected if value dates conflict.
+    """Build a Transaction. In `fields`, the legs and conditions must already be Transfers and Conditions.
 
-    The transaction's value date is copied to each leg that has none.
+    The transaction's value date is copied to each leg that has none. Raises Rejected if a leg has a different one.
     """
     get, day = fields.get, fields.get("value_date")
     legs = [replace(leg, value_date=day) if day and not leg.value_date else leg for leg in get("legs", ())]
@@ -82,7 +83,7 @@ def transaction_of(fields: Fields) -> Transaction:
     return Transaction(fields["id"], legs, get("conditions", []), get("metadata") or None, get("reverses", ""))
 
 
-def _number(value: Any) -> int | None:  # Any: the value comes from Fields.
+def _number(value: Any) -> int | None:
     return None if value is None or value is UNSET else int(value)
 
 

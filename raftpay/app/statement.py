@@ -1,9 +1,9 @@
 """Reads an account statement page by page: the bookings of a period, between an opening and a closing balance.
 
 A line is a transfer that moved money. Holds and voids are left out, and so are transfers of amount 0, such as the one
-that closes an account. The ledger's first reply fixes the end of the statement, so later entries are not included. Only
-one page is in memory at a time. The ledger stores balances and amounts separately, so this module also checks that the
-lines lead from the opening to the closing balance.
+that closes an account. The closing balance is read first, and transfers that arrive after it are not included. Only one
+page is in memory at a time. This module also checks that the lines add up from the opening to the closing balance,
+which is a real check because the ledger stores balances and amounts separately.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -81,9 +81,10 @@ def lines_of(
 
 
 class StatementState:
-    """The progress of reading a statement, shared by the blocking and the asyncio reader. It does no I/O.
+    """The progress of reading a statement. It is the base of Statement and AsyncStatement, and does no I/O.
 
-    `opening` and `closing` come from the ledger. `debits`, `credits` and `line_count` cover the lines read so far.
+    `opening` and `closing` are the balances that the ledger reported. `debits`, `credits` and `line_count` cover the
+    lines read so far.
     """
 
     def __init__(
@@ -95,16 +96,17 @@ class StatementState:
         closing: BalanceRecord | None,
         position: str = "",
     ) -> None:
-        """Start a statement. The caller must have read `closing` before `opening`.
+        """Start a statement. The caller must have read the balance `closing` before the balance `opening`.
 
-        For a statement by value date, `position` is the point in the ledger at which both were read.
+        For a statement by value date, `position` identifies the state of the ledger from which both were read.
         """
         self.account, self.period, self.position = account, period, position
         self.closing = closing or _NOTHING_YET
-        # If nothing was booked in the period, `opening` may include changes made after `closing` was read.
+        # If nothing was booked in the period, open with the closing balance. `opening` was read later, so it could
+        # include newer transfers.
         self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
         self.debits = self.credits = self.line_count = 0
-        # This query fetches the next page, and is None after the last. It ends at the closing balance.
+        # The query for the next page, or None after the last page. It excludes transfers after the closing balance.
         self._query: AccountQuery | ValueQuery | None = (
             ValueQuery(account.id, *period.days, position, PAGE_TRANSFERS)
             if period.days
@@ -120,7 +122,7 @@ class StatementState:
         return lines
 
     def difference(self) -> tuple[int, int]:
-        """Return by how much the opening balance plus the lines exceeds the closing balance, as (debits, credits).
+        """Return the opening balance plus the lines read so far, minus the closing balance, as (debits, credits).
 
         After the last page this is (0, 0), unless the ledger is wrong or transfers were imported into the period
         meanwhile.

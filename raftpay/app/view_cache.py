@@ -1,7 +1,7 @@
 """Caches that speed up rendering records as JSON in long-running programs such as the gateway and the relay.
 
-One cache holds the number of decimals of custom units; ISO 4217 currencies need no request at all. The other holds the
-JSON of recent events, so that each event is encoded once for all readers in a process.
+One cache has the number of decimal places of each custom currency; those of ISO 4217 currencies are built in. The other
+has the JSON of recent events, so that each event is encoded once for all readers in a process.
 """
 
 import time
@@ -20,14 +20,14 @@ AnyRecord = AccountRecord | TransferRecord | TransactionRecord | Change
 Record = TypeVar("Record", bound=AnyRecord)
 View = TypeVar("View")
 
-# Cached decimals expire quickly, because a unit can get its decimals at any time, or lose them in a restore.
+# A currency's decimal places are cached only this long, because an operator or a restore can change them at any time.
 _AGE_S_MAX: Final = 1.0
-# For each client, this holds the time of the oldest cached reply, and the decimals of the units needed since.
+# For each client, the cached decimal places of custom currencies, and the time at which that cache was started.
 _known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
 
 
 async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
-    """Return the decimals of these currencies, asking the cluster only if they are not cached. Raises ClientError."""
+    """Return the decimal places of these currencies, asking the cluster only on a cache miss. Raises ClientError."""
     own = {currency for currency in currencies if currency and currency not in FIXED}
     if not own:
         return NO_UNITS
@@ -58,7 +58,7 @@ def _currencies(records: Sequence[AnyRecord]) -> set[str]:
     return found
 
 
-# The event cache has an old and a new generation, and each holds up to this many bytes of JSON.
+# The cache of encoded events has two generations of up to this many bytes. A full new one replaces the old one.
 KEPT_BYTES_MAX: Final = 4 * 1024 * 1024
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -66,7 +66,8 @@ _encode: Final = msgspec.json.Encoder().encode
 class ChangeEncoder:
     """Encodes change feed events as JSON, and caches the most recent ones.
 
-    A cached encoding is reused only for an equal event, so no reader gets details that only another token may see.
+    Readers with different tokens can see different details of one event. So cached JSON is reused only if the whole
+    event is equal, not just its cursor.
     """
 
     def __init__(self) -> None:
@@ -74,7 +75,7 @@ class ChangeEncoder:
         self._old, self._size_bytes = self._new.copy(), 0
 
     async def encode(self, client: AsyncClient, changes: Sequence[Change]) -> list[bytes]:
-        """Return each change as the JSON of a ChangeView. `client` looks up the decimals. Raises ClientError."""
+        """Return each event as JSON. `client` is used to look up currencies' decimal places. Raises ClientError."""
         return await views_of(client, self._body, changes)
 
     def _body(self, change: Change, units: Units) -> bytes:

@@ -224,7 +224,7 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
         record = change.transfer or change.account
         currency = record.currency if record else ""
         balances = {account: BalanceView.of(after, currency, units) for account, after in change.balances.items()}
-        # A transaction's view has its own balances, because its accounts may have different currencies.
+        # For a transaction, use the balances of its TransactionView, which knows each account's own currency.
         transaction = TransactionView.of(change.transaction, units) if change.transaction else None
         return cls(
             change.sequence,
