@@ -24,9 +24,14 @@ _LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condit
 _NAMES: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit", "balance_min", "balance_max")}
 
 
+def _name_of(kind: type[Struct]) -> str:
+    """Return the word for this kind of event in JSON and in error messages."""
+    return "ending" if kind is TransactionSettlement else kind.__name__.lower()
+
+
 def line_of(event: Event) -> str:
     """Encode an event as one line of JSON, without the line break."""
-    return msgspec.json.encode({type(event).__name__.lower(): _written(event)}).decode()
+    return msgspec.json.encode({_name_of(type(event)): _written(event)}).decode()
 
 
 def event_in(line: str) -> Event:
@@ -97,7 +102,7 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:
         if value is None and key in _nullable(kind):
             continue
         if key not in known:
-            raise ValueError(f"found {key!r} in {kind.__name__.lower()}, expected {', '.join(known)}")
+            raise ValueError(f"found {key!r} in {_name_of(kind)}, expected {', '.join(known)}")
         try:
             fields[known[key].name] = _value(kind, key, value, known[key].type)
         except ValueError as error:
@@ -107,7 +112,7 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:
     if kind is Transaction:
         return transaction_of(fields)
     if missing := [key for key, field in known.items() if field.required and field.name not in fields]:
-        raise ValueError(f"{kind.__name__.lower()} lacks {missing[0]}")
+        raise ValueError(f"{_name_of(kind)} lacks {missing[0]}")
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)
 
 

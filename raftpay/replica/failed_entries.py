@@ -15,7 +15,8 @@ from msgspec import Struct
 
 import raftpay
 from raftpay.errors import EntryFailedError, StorageError
-from raftpay.ledger import Command, Request, Transfer
+from raftpay.ledger import AuditEvent, Command, Request, Transfer
+from raftpay.ledger.types import ReplaySteps
 from raftpay.log import log_line
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import command_in
@@ -29,6 +30,8 @@ logger = logging.getLogger("raftpay.node")
 PAUSE_S: Final = 30.0
 _NAME: Final = "failed-entry"
 _LOGGED_MAX: Final = 20
+# Programs read an event's kind from JSON, so these kinds keep the names that their classes had in earlier releases.
+_RELEASED_KINDS: Final[dict[type, str]] = {AuditEvent: "Act", ReplaySteps: "Replay"}
 
 
 class LoggedEvent(Struct, frozen=True):
@@ -74,7 +77,7 @@ def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
 
 def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
     for event in getattr(request, "events", [request]):
-        kind = type(event).__name__
+        kind = _RELEASED_KINDS.get(type(event), type(event).__name__)
         if isinstance(event, Transfer):
             yield LoggedEvent(
                 index, request.by, kind, event.id, event.debit_account, event.credit_account, event.amount
