@@ -75,6 +75,8 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             leader, shipper = await cluster.leader(), min(await cluster.followers(), key=lambda node: node.name)
             shipper.raft.snapshots.is_wanted = True
             await until(lambda: shipper.replica.snapshots.newest and shipper.replica.snapshots.newest.header.files)
+            # A state that is still being shipped would postpone the next one when it arrives.
+            await until(lambda: shipper.shipping._snapshot_shipper.is_proven)
             shipper.shipping._snapshot_shipper._state_due_s = 0.0
 
             def is_restorable(digest: str) -> bool:
