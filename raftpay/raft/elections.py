@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError
+from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
@@ -23,6 +24,7 @@ REFUSALS_MIN: Final = 4
 # A leader that is busy with long work may be silent for this many extra election timeouts. It also waits this many
 # times as long for a majority to answer.
 BUSY_TIMEOUT_FACTOR: Final = 4
+_TIMED_OUT: Final = "its election timeout ran out"
 
 
 class Elections:
@@ -32,10 +34,20 @@ class Elections:
     """
 
     def __init__(
-        self, state: RaftState, log: RaftLog, membership: Membership, reads: PendingReads, rng: random.Random
+        self,
+        state: RaftState,
+        log: RaftLog,
+        membership: Membership,
+        reads: PendingReads,
+        rng: random.Random,
+        *,
+        events: RaftEventLog,
     ) -> None:
         self._state, self._log, self._membership, self._reads = state, log, membership, reads
         self._timeouts, self._rng = membership.timeouts, rng
+        self._events = events
+        # Why this node will campaign next. This is only logged.
+        self._reason = _TIMED_OUT
         # The current term if its leader said in its last heartbeat that it is busy, else None.
         self._busy_term: int | None = None
         # This node campaigns at this time unless it hears a leader first. After a start it waits a whole timeout,
@@ -97,6 +109,8 @@ class Elections:
             self._reads.abandon(peer)
             self._membership.watermarks.note(peer, term=term)
             state.follow(peer)
+            self._reason = _TIMED_OUT
+            self._events.note("follows", f"follows {peer}")
         self._leader_contact_s, self._pre_vote, self._refusals = now(), None, 0
         self._restart_timer()
         return True
@@ -120,6 +134,7 @@ class Elections:
         """
         self._reads.abandon(None)
         self._leader_contact_s = float("-inf")
+        self._reason = f"the leader {self._state.leader} closed its connection"
         self.note_busy(is_busy=False)
         self._state.forget_leader()  # The leader cannot serve clients until it is back.
         if may_campaign:
@@ -148,6 +163,8 @@ class Elections:
             self._state.save_term(term)
         except DiskFullError:
             return False
+        if self._state.role == LEADER:
+            self._events.note("steps_down", f"steps down, because another node is in term {term}")
         self._state.step_down()
         self._pre_vote = None
         return True
@@ -180,7 +197,10 @@ class Elections:
         term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
         request = PreVote(term, journal.last_index, journal.last_term)
-        return [(peer, request) for peer in self._membership.other_voters if peer in self._state.reached]
+        peers = [peer for peer in self._membership.other_voters if peer in self._state.reached]
+        asks = f"asks {', '.join(peers)} for pre-votes" if peers else "reaches no voter to ask for a pre-vote"
+        self._events.note_once("pre_vote", f"{asks}: {self._reason}")
+        return [(peer, request) for peer in peers]
 
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
         term, journal = self._state.term, self._log.journal
@@ -188,6 +208,21 @@ class Elections:
         self._refusals += not is_up_to_date
         granted = message.term > term and is_up_to_date and not self._has_leader()
         return PreVoteReply(message.term if granted else term, granted)
+
+    def note_refused_pre_vote(self, peer: str, message: PreVote) -> None:
+        why = "there is still a leader" if self._has_leader() else self._objection(peer, message)
+        self._events.note_once("refusal", f"refuses {peer} a pre-vote: {why}")
+
+    def _objection(self, peer: str, message: PreVote | RequestVote) -> str:
+        """Describe why this node has not supported a candidate, for the log."""
+        journal, voted_for = self._log.journal, self._log.hard_state.voted_for
+        if (message.last_log_term, message.last_log_index) < (journal.last_term, journal.last_index):
+            return f"the log of {peer} is behind"
+        if message.term < self._state.term or isinstance(message, PreVote):
+            return f"term {message.term} has begun already"
+        if message.term == self._state.term and voted_for not in (None, peer):
+            return f"it has voted for {voted_for}"
+        return "it has a leader or has voted already, or its disk is full"
 
     def _has_leader(self) -> bool:
         """Return whether this node has recently heard a leader, or leads itself and is answered by a majority."""
@@ -214,6 +249,9 @@ class Elections:
         if self._state.hasQuorum and self._may_campaign():
             self._restart_timer()
             self._unless_full(lambda: requests.extend(self._state.campaign()))
+        if requests:
+            self._events.note("campaign", f"campaigns in term {self._state.term}: {self._reason}")
+            self._reason = _TIMED_OUT
         return requests
 
     def _unless_full(self, act: Callable[[], None]) -> None:
@@ -230,7 +268,10 @@ class Elections:
         The request is not remembered. PySyncObj keeps it until it reaches a majority, and may then depose a leader.
         """
         is_asked = peer == self._state.leader and message.term >= self._state.term
-        return self._campaign() if is_asked else []
+        if not is_asked:
+            return []
+        self._reason = f"{peer} is handing over"
+        return self._campaign()
 
     def vote(self, peer: str, message: RequestVote) -> Outgoing:
         self._membership.watermarks.note(peer, term=message.term)
@@ -240,6 +281,9 @@ class Elections:
                 votes = self._state.vote(peer, message)
         if votes:
             self._restart_timer()
+            self._events.note("vote", f"votes for {peer}")
+        else:
+            self._events.note("refusal", f"refuses {peer} its vote: {self._objection(peer, message)}")
         return votes
 
     def on_vote(self, peer: str, message: Vote) -> bool:
@@ -255,4 +299,6 @@ class Elections:
         if self._membership.is_majority(self._votes):
             self._pre_vote = None
             self._unless_full(state.lead)
+        if state.role == LEADER:
+            self._events.note("elected", f"is elected in term {state.term} by {', '.join(sorted(self._votes))}")
         return state.role == LEADER

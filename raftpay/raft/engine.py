@@ -19,6 +19,7 @@ from raftpay.raft.applier import Applier, ProposalDone
 from raftpay.raft.bootstrap import Bootstrapper
 from raftpay.raft.cross_checks import CrossChecks
 from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR, Elections
+from raftpay.raft.events import RaftEventLog
 from raftpay.raft.full_disks import FullDisks
 from raftpay.raft.host import RaftHost
 from raftpay.raft.invariants import NodeInvariants
@@ -44,6 +45,7 @@ from raftpay.raft.messages import (
     Vote,
 )
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.progress_watch import ProgressWatch
 from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.read_index import PendingReads, ReadDone
 from raftpay.raft.replication import FollowerLog, Replication
@@ -96,9 +98,11 @@ class Engine:
         self.membership = Membership(options, log)
         self.timeouts = self.membership.timeouts
         self.reads = PendingReads(first_number=rng.getrandbits(48))
-        self.elections = Elections(self.state, log, self.membership, self.reads, rng)
+        self._events = RaftEventLog(self.state, log.journal)
+        self.elections = Elections(self.state, log, self.membership, self.reads, rng, events=self._events)
         self.replication = Replication(options, log, self.state, self.membership)
-        self.follower_log = FollowerLog(log, self.state)
+        self.follower_log = FollowerLog(log, self.state, self._events)
+        self._progress = ProgressWatch(self._events, self.state, self.membership, self.replication, snapshots)
         self.full_disks = FullDisks(options.name, log.journal, self.state, self.membership)
         self.applier = Applier(log, self.state, prepare, apply)
         self.cross_checks = CrossChecks(options, self.membership, clock_ns)
@@ -245,6 +249,7 @@ class Engine:
     def tick(self) -> None:
         """Do the periodic work: elections, heartbeats, commit, apply. Raises EngineStoppedError on a fatal error."""
         self.full_disks.tick()
+        self._progress.tick(self.leader_commit_index)
         if self.state.role == LEADER:
             self._tick_as_leader()
         else:
@@ -264,6 +269,8 @@ class Engine:
         # Wait longer after long work: replies are still unread, and the followers have the same work to do.
         factor = BUSY_TIMEOUT_FACTOR if self._is_busy else 1
         self.state.tick_as_leader(fallback_timeout_s=factor * 2 * self.timeouts.election_timeout_max_s)
+        if self.state.role != LEADER:
+            self._events.note("steps_down", "steps down, because no majority answers")
         self.applier.advance()
         if self.state.role == LEADER and now() > self._heartbeat_due_s:
             self._broadcast()
@@ -402,7 +409,9 @@ class Engine:
             case HeartbeatReply():
                 self._on_heartbeat_reply(peer, message)
             case PreVote():
-                self._send(peer, self.elections.answer_pre_vote(message))
+                self._send(peer, reply := self.elections.answer_pre_vote(message))
+                if not reply.granted:
+                    self.elections.note_refused_pre_vote(peer, message)
             case PreVoteReply():
                 self._send_all(self.elections.on_pre_vote_reply(peer, message))
             case RequestVote():
@@ -439,7 +448,10 @@ class Engine:
 
     def _on_heartbeat(self, peer: str, message: Heartbeat) -> None:
         """Handle a heartbeat, which may have overtaken entries. A stale leader gets a reply too, to learn the term."""
+        is_first = peer != self.state.leader
         if self.elections.is_led_by(peer, message.term):
+            if is_first:
+                self._progress.leader_found(message.commit_index, self.last_index)
             self.leader_commit_index = message.commit_index
             self.timeouts.follow(message.round_trip_us)
             self.elections.note_busy(is_busy=message.is_busy)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError, ProtocolError
+from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog, holds_entry
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderCrossCheck, LogEntry, Outgoing
@@ -243,8 +244,8 @@ class Replication:
 class FollowerLog:
     """The follower's side of replication: appends the leader's entries, and decides what to acknowledge."""
 
-    def __init__(self, log: RaftLog, state: RaftState) -> None:
-        self._log, self._state = log, state
+    def __init__(self, log: RaftLog, state: RaftState, events: RaftEventLog) -> None:
+        self._log, self._state, self._events = log, state, events
         # Messages from this leader in this term have shown that our log matches theirs up to `index`.
         self.leader, self.term, self.index = "", 0, 0
         # The last index that was acknowledged to the leader.
@@ -262,7 +263,7 @@ class FollowerLog:
         if not matches_previous_entry(journal, prev, prev_term):
             return AppendReply(self._state.term, False, retry_after(journal, prev, commit_index), prev)
         self.verify(prev)
-        appended = append_entries(self._log, entries, prev, commit_index)
+        appended = append_entries(self._log, entries, prev, commit_index, self._events)
         self.verify(appended)
         is_whole = appended == prev + len(entries)
         return self.acknowledge() if is_whole and (not entries or self.durable_index() == self.index) else None
@@ -322,7 +323,7 @@ def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
     return index
 
 
-def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_index: int) -> int:
+def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_index: int, events: RaftEventLog) -> int:
     """Append the entries that the log lacks, and truncate it only where a term differs (Raft paper figure 2).
 
     Return the index of the last of these entries that is now in the log. A full disk may leave some out.
@@ -337,7 +338,10 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_inde
                     f"entry {entry.index} of term {journal.term_at(entry.index)} is committed here, "
                     f"and the leader has it with term {entry.term}"
                 )
+            first, last, term = entry.index, journal.last_index, journal.last_term
             log.truncate_from(entry.index)
+            which = f"entry {first:,}" if first == last else f"entries {first:,} to {last:,}"
+            events.note("overwritten", f"drops its uncommitted {which} (t{term}) to take the leader's (t{entry.term})")
         if entry.index > journal.last_index:
             try:
                 log.add(entry.payload, entry.index, entry.term)

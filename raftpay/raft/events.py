@@ -1,0 +1,90 @@
+"""Logs what a Raft node does and why: its votes, elections, lost peers and catch-ups.
+
+Each line has a sentence, the kind of event, and the node's term, last entry and commit index. local/timeline.py merges
+these lines into the timeline of a local cluster.
+
+1. This only observes. No rule reads anything from here, so the log level cannot change what a node does.
+2. Replicating a payment logs nothing. `ProgressWatch` looks at the state from the timer instead.
+3. The rate of lines is limited, and memory grows only with the number of members.
+"""
+
+import logging
+from typing import Final, Literal
+
+from raftpay.log import log_line
+from raftpay.raft.pysyncobj_state import RaftState
+from raftpay.raft.timing import now
+from raftpay.storage.journal import Journal
+
+logger = logging.getLogger("raftpay.raft")
+
+RaftEventKind = Literal[
+    "pre_vote",
+    "campaign",
+    "vote",
+    "refusal",
+    "elected",
+    "follows",
+    "steps_down",
+    "peer_lost",
+    "peer_back",
+    "overwritten",
+    "catching_up",
+    "caught_up",
+]
+
+# A node logs up to BURST_LINES events at once, and after that LINES_PER_S. The next line counts those left out.
+BURST_LINES: Final = 100
+LINES_PER_S: Final = 1.0
+# `note_once` remembers at most this many lines.
+_REMEMBERED_MAX: Final = 64
+
+
+class RaftEventLog:
+    """Writes the log lines of one node's Raft events, at a limited rate."""
+
+    def __init__(self, state: RaftState, journal: Journal) -> None:
+        self._state, self._journal = state, journal
+        # How many lines could be logged at the time `_counted_s`.
+        self._allowance, self._counted_s = 0.0, float("-inf")
+        self._left_out = 0
+        # The lines that `note_once` has logged since this node last got a leader.
+        self._noted: set[str] = set()
+
+    @property
+    def is_on(self) -> bool:
+        return logger.isEnabledFor(logging.INFO)
+
+    def note(self, kind: RaftEventKind, text: str) -> None:
+        """Log an event. `text` is a sentence without its subject, which is this node."""
+        if not self.is_on:
+            return
+        if kind in ("follows", "elected"):
+            self._noted.clear()
+        now_s = now()
+        self._allowance = min(BURST_LINES, self._allowance + (now_s - self._counted_s) * LINES_PER_S)
+        self._counted_s = now_s
+        if self._allowance < 1:
+            self._left_out += 1
+            return
+        self._allowance -= 1
+        if self._left_out:
+            text, self._left_out = f"{text} ({self._left_out:,} earlier events were not logged)", 0
+        log_line(
+            logger,
+            logging.INFO,
+            text,
+            event=kind,
+            term=self._state.term,
+            last_index=self._journal.last_index,
+            last_term=self._journal.last_term,
+            commit_index=self._state.commit_index,
+        )
+
+    def note_once(self, kind: RaftEventKind, text: str) -> None:
+        """Log an event that repeats for as long as a partition lasts, unless it was logged since the last leader."""
+        if text not in self._noted:
+            if len(self._noted) >= _REMEMBERED_MAX:
+                self._noted.clear()
+            self._noted.add(text)
+            self.note(kind, text)

@@ -1,0 +1,112 @@
+"""Notices lost peers and catch-ups for the event log (events.py), by looking at the state ten times a second."""
+
+from typing import Final
+
+from raftpay.raft.events import RaftEventLog
+from raftpay.raft.membership import Membership
+from raftpay.raft.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.replication import Replication
+from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.timing import now
+
+_LOOK_S: Final = 0.1
+# A follower is catching up if it has not yet applied what its leader had committed this long ago.
+_BEHIND_S: Final = 1.0
+# The progress of a catch-up is logged after the first of these times, and then at intervals that double up to the last.
+_PROGRESS_MIN_S: Final = 1.0
+_PROGRESS_MAX_S: Final = 60.0
+
+
+class ProgressWatch:
+    """Logs when a peer is lost and when it is back, and how far this node has caught up with its leader."""
+
+    def __init__(
+        self,
+        events: RaftEventLog,
+        state: RaftState,
+        membership: Membership,
+        replication: Replication,
+        snapshots: Snapshotter | None,
+    ) -> None:
+        self._events, self._state, self._membership = events, state, membership
+        self._replication, self._snapshots = replication, snapshots
+        self._looked_s = float("-inf")
+        # For each peer, whether there is a connection to it, and since when that is so.
+        self._connections: dict[str, tuple[bool, float]] = {}
+        # The peers that were logged as unconnected, and as connected but silent. Only a leader notices the latter.
+        self._unconnected: set[str] = set()
+        self._silent: set[str] = set()
+        # A commit index of the leader, and when this node learned it. Both are renewed once it is applied here.
+        self._goal, self._goal_s = 0, 0.0
+        # When the running catch-up began, or None, and when its progress is logged next.
+        self._catch_up_s: float | None = None
+        self._progress_due_s = 0.0
+
+    def tick(self, leader_commit_index: int | None) -> None:
+        if not self._events.is_on or (now_s := now()) < self._looked_s + _LOOK_S:
+            return
+        self._looked_s = now_s
+        self._look_at_peers(now_s)
+        if self._state.role == LEADER:
+            self._catch_up_s = None
+        elif self._state.leader is not None and leader_commit_index is not None:
+            self._look_at_own_lag(leader_commit_index, now_s)
+
+    def leader_found(self, commit_index: int, last_index: int) -> None:
+        """Handle a leader's first heartbeat, so that even a catch-up which ends before the next look is logged."""
+        if not self._events.is_on:
+            return
+        self._goal, self._goal_s = commit_index, now()
+        if commit_index > last_index and self._catch_up_s is None:
+            self._catch_up_s = self._goal_s
+            self._log_progress(commit_index, self._goal_s)
+
+    def _look_at_peers(self, now_s: float) -> None:
+        others, timeout_s = self._membership.others, self._membership.timeouts.election_timeout_max_s
+        before, self._connections = self._connections, {}
+        self._unconnected.intersection_update(others)
+        self._silent.intersection_update(self._replication.followers)
+        for peer in others:
+            is_connected = peer in self._state.reached
+            was_connected, since_s = before.get(peer, (None, now_s))
+            since_s = since_s if is_connected == was_connected else now_s
+            self._connections[peer] = is_connected, since_s
+            if is_connected and peer in self._unconnected:
+                self._unconnected.remove(peer)
+                self._events.note("peer_back", f"is connected to {peer}")
+            elif not is_connected and peer not in self._unconnected and now_s - since_s > timeout_s:
+                self._unconnected.add(peer)
+                self._events.note("peer_lost", f"has no connection to {peer}")
+            if is_connected and (progress := self._replication.followers.get(peer)) is not None:
+                if peer in self._silent and now_s - progress.heard_s < timeout_s:
+                    self._silent.remove(peer)
+                    self._events.note("peer_back", f"hears from {peer} again")
+                elif peer not in self._silent and now_s - max(progress.heard_s, since_s) > timeout_s:
+                    self._silent.add(peer)
+                    self._events.note(
+                        "peer_lost", f"has had no answer from {peer} for {now_s - progress.heard_s:.1f} s"
+                    )
+
+    def _look_at_own_lag(self, commit_index: int, now_s: float) -> None:
+        if self._state.applied_index >= self._goal:
+            # During a catch-up the goal may be old. Reaching it then only sets a new one.
+            is_current = self._state.applied_index >= commit_index or now_s - self._goal_s < _BEHIND_S
+            if self._catch_up_s is not None and is_current:
+                self._events.note("caught_up", f"has caught up after {now_s - self._catch_up_s:.2f} s")
+                self._catch_up_s = None
+            self._goal, self._goal_s = commit_index, now_s
+        elif self._catch_up_s is None and now_s - self._goal_s > _BEHIND_S:
+            self._catch_up_s = self._progress_due_s = now_s
+        if self._catch_up_s is not None and now_s >= self._progress_due_s:
+            self._log_progress(commit_index, now_s)
+
+    def _log_progress(self, commit_index: int, now_s: float) -> None:
+        assert self._catch_up_s is not None
+        self._progress_due_s = now_s + min(_PROGRESS_MAX_S, max(_PROGRESS_MIN_S, now_s - self._catch_up_s))
+        text = f"is catching up: it has applied {self._state.applied_index:,} of {commit_index:,} entries"
+        if self._snapshots is not None and (offer := self._snapshots.fetcher.offer) is not None:
+            fetcher = self._snapshots.fetcher
+            left_bytes = sum(one.size_max - one.have_bytes for one in fetcher.downloads)
+            left_bytes += sum(file.size_bytes for file in fetcher.lacking)
+            text += f", and is fetching the snapshot of entry {offer.index:,} ({left_bytes / 1e6:,.1f} MB to go)"
+        self._events.note("catching_up", text)

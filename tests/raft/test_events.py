@@ -1,0 +1,128 @@
+"""A node logs its votes, elections, lost peers and catch-ups with their reasons, and nothing for a payment."""
+
+import logging
+from collections.abc import Callable
+
+import pytest
+
+from raftpay.raft.events import BURST_LINES, LINES_PER_S
+from raftpay.raft.messages import RequestVote
+from tests.raft.engine_group import FREQUENT, Clock, Lab
+
+Taken = Callable[[], list[str]]
+
+
+@pytest.fixture
+def taken(caplog: pytest.LogCaptureFixture) -> Taken:
+    """A function that returns the events of all nodes since its last call."""
+    caplog.set_level(logging.INFO, "raftpay.raft")
+
+    def take() -> list[str]:
+        lines = [one.getMessage() for one in caplog.records if "event" in getattr(one, "raftpay_fields", {})]
+        caplog.clear()
+        return lines
+
+    return take
+
+
+def test_an_election_is_logged_with_its_reason_and_its_votes(taken: Taken, lab: Lab) -> None:
+    lab.elect("n1")
+
+    lines = taken()
+
+    assert lines[0] == "asks n2, n3 for pre-votes: its election timeout ran out"
+    assert {"votes for n1", "follows n1"} < set(lines)
+    assert "is elected in term 1 by n2" in lines
+
+    lab.members["n1"].engine.hand_over("n3")
+    lab.settle()
+
+    assert {"campaigns in term 2: n1 is handing over", "steps down, because another node is in term 2"} < set(taken())
+
+    lab.kill("n3")
+    lab.run_s(2)
+
+    assert {"campaigns in term 3: the leader n3 closed its connection", "has no connection to n3"} < set(taken())
+
+
+def test_payments_and_heartbeats_log_nothing(taken: Taken, lab: Lab) -> None:
+    lab.elect("n1")
+    lab.run_s(1)
+    taken()
+
+    for number in range(100):
+        assert lab.propose(b"%d" % number)
+        lab.run_s(0.04)
+
+    assert taken() == []
+
+
+def test_a_leader_in_a_minority_steps_down_once_and_its_entries_are_overwritten(taken: Taken, lab: Lab) -> None:
+    lab.elect("n1")
+    lab.isolate("n1")
+    assert lab.propose(b"one")
+    assert lab.propose(b"two")
+
+    lab.run_s(20)
+
+    lines = taken()
+    assert lines.count("steps down, because no majority answers") == 1
+    assert lines.count("reaches no voter to ask for a pre-vote: its election timeout ran out") == 1
+
+    lab.connect_all()
+    lab.run_s(1)
+
+    assert {"drops its uncommitted entries 3 to 4 (t1) to take the leader's (t2)", "is connected to n1"} < set(taken())
+
+
+def test_a_leader_logs_a_follower_that_is_connected_but_silent(taken: Taken, lab: Lab) -> None:
+    lab.elect("n1")
+    del lab.links["n3", "n1"]
+
+    lab.run_s(5)
+    lab.connect_all()
+    lab.run_s(1)
+
+    silent, back = (line for line in taken() if "from n3" in line)
+    assert silent.startswith("has had no answer from n3 for 0.")
+    assert back == "hears from n3 again"
+
+
+def test_a_catch_up_is_logged_with_its_progress_at_growing_intervals(taken: Taken, clock: Clock) -> None:
+    lab = Lab(clock, snapshots=FREQUENT)
+    lab.elect("n1")
+    lab.kill("n3")
+    for number in range(100):
+        assert lab.propose(b"%40d" % number)
+        lab.settle()
+    waiting = []
+    at_once, lab.run_steps = lab.run_steps, lambda steps, done: waiting.append((steps, done))
+    taken()
+
+    lab.start("n3")
+    lab.connect_all()
+    lab.run_s(20)
+    lab.run_steps = at_once
+    for work in waiting:
+        at_once(*work)
+    lab.run_s(1)
+
+    first, *progress, last = (line for line in taken() if "catch" in line or "caught" in line)
+    assert first == "is catching up: it has applied 1 of 102 entries"
+    assert len(progress) == 5
+    assert all("is fetching the snapshot of entry" in line for line in progress)
+    assert last.startswith("has caught up after 20.")
+
+
+def test_a_flood_of_events_is_counted_instead_of_logged(taken: Taken, lab: Lab) -> None:
+    engine = lab.elect("n1")
+    lab.clock.now_s += BURST_LINES / LINES_PER_S
+    taken()
+
+    for _ in range(BURST_LINES + 900):
+        engine.receive("n2", RequestVote(0, 1, 0))
+    assert taken() == ["refuses n2 its vote: the log of n2 is behind"] * BURST_LINES
+
+    lab.clock.now_s += 1 / LINES_PER_S
+    engine.receive("n2", RequestVote(0, 1, 0))
+    assert taken() == ["refuses n2 its vote: the log of n2 is behind (900 earlier events were not logged)"]
