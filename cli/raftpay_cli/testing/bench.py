@@ -34,6 +34,8 @@ from raftpay_cli.settings import CliSettings
 _BUSY_SHARE: Final = 0.9
 # If a run reaches less than this share of the requested rate, the cluster could not keep up.
 _KEPT_SHARE: Final = 0.98
+# A cluster that is merely overloaded still answers something within this time.
+_OUTAGE_S: Final = 1.0
 
 
 def _result_tables(result: BenchResult) -> Iterator[Table | Text | str]:
@@ -78,6 +80,15 @@ def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], f
     return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
 
 
+def _longest_silence_s(run: LoadResult) -> float:
+    """Return the longest time in which no call was answered, although one was due."""
+    longest = current = 0
+    for part in run.slices:
+        current = 0 if part.done else current + 1
+        longest = max(longest, current)
+    return longest * run.slice_s - (run.batch / run.wanted_per_s if run.wanted_per_s else 0.0)
+
+
 def _remarks(run: LoadResult) -> Iterator[str]:
     if run.errors:
         counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.errors.items()))
@@ -87,7 +98,10 @@ def _remarks(run: LoadResult) -> Iterator[str]:
         yield f"wrong results: {counts}. If nobody has changed the bench's accounts, report this as a bug."
     if run.unanswered:
         yield f"{run.unanswered:,} calls had no answer by the end; they count with the time that they had waited."
-    if run.wanted_per_s is not None and run.done_per_s < _KEPT_SHARE * run.wanted_per_s:
+    is_short = run.wanted_per_s is not None and run.done_per_s < _KEPT_SHARE * run.wanted_per_s
+    if is_short and (silence_s := _longest_silence_s(run)) >= _OUTAGE_S:
+        yield f"nothing was answered for {silence_s:.1f} s, so the cluster may have been down: see `raftpay status`"
+    elif is_short:
         yield (
             f"{run.wanted_per_s:,.0f} a second were too many. Latencies then grow for as long as the bench lasts: "
             "choose a lower --rate"

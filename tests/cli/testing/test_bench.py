@@ -11,17 +11,21 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from msgspec.structs import replace
 
 from raftpay import AccountsQuery, AsyncClient, Client, OperatorAction
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.lab.bench.accounts import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS, open_accounts
+from raftpay.lab.bench.results import TimeSlice
 from raftpay.lab.bench.wallet import NativeBackend, Visit
 from raftpay.lab.drills.load import WARM_UP_S
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.testing.bench import _remarks
 from tests.cli.test_root import raftpay
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
+from tests.lab.bench.test_comparison import result as measured
 
 cluster = own_cluster
 
@@ -203,3 +207,12 @@ def test_what_cannot_be_done_is_said_before_anything_is_sent(words: list[str], s
 
     assert done.exit_code == ExitCode.USAGE
     assert said in done.stderr
+
+
+@pytest.mark.parametrize(("silent", "said"), [(0, "choose a lower --rate"), (30, "nothing was answered for 3.0 s")])
+def test_a_missed_rate_is_not_blamed_on_the_rate_if_the_cluster_was_silent(silent: int, said: str) -> None:
+    (run,) = measured(per_s=40).runs
+
+    (remark,) = _remarks(replace(run, wanted_per_s=50, done_per_s=40, slices=run.slices + [TimeSlice()] * silent))
+
+    assert said in remark
