@@ -119,6 +119,27 @@ def emit(value: Any, *, is_json: bool, table: Callable[[], Iterable[Table | Text
             console().print(_safe(part))
 
 
+def redraw(parts: Iterable[Table | Text]) -> None:
+    """Replace the terminal's contents with the parts. What does not fit is left out, so that the top stays visible."""
+    screen = console()
+    if not screen.is_terminal:
+        emit(None, is_json=False, table=lambda: parts)
+        return
+    lines = []
+    for part in parts:
+        wide = console(width_min=part.width_min() if isinstance(part, SafeTable) else 0)
+        with wide.capture() as captured:
+            wide.print(_safe(part) if isinstance(part, Text) else part)
+        lines += captured.get().splitlines()
+    # The last row stays empty, because a line break there would scroll the screen.
+    room = max(2, screen.height - 1)
+    if len(lines) > room:
+        lines[room - 1 :] = [f"… {len(lines) - room + 1} more lines: enlarge the window, or leave out --watch"]
+    screen.clear()
+    sys.stdout.write("".join(f"{line}\n" for line in lines))
+    sys.stdout.flush()
+
+
 def json_text(value: Any, *, indent: int | None = None) -> str:
     """Serialize a value as JSON, escaping characters that stdout cannot encode or that would control a terminal."""
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")

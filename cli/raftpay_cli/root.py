@@ -74,7 +74,7 @@ SECTIONS: Final = {
     "Testing": {
         "demo": "Kill the leader under load; check that no payment is lost.",
         "sample": "Create sample files of accounts and payments.",
-        "local": "Kill, stop, start, pause or slow a node of a local cluster.",
+        "local": "Break a local cluster, and watch what it does.",
         "drill": "Rehearse a disaster, and report its downtime and loss.",
         "bench": "Measure a cluster's throughput and latency.",
         "sim": "Simulate a cluster under faults, from a seed.",

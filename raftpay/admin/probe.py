@@ -29,7 +29,10 @@ _MESSAGE_ID: Final = 1
 _FORBIDDEN: Final = "forbidden"
 # `wait_for` pauses this long between two attempts.
 _PAUSE_S: Final = 0.1
-_SILENT: Final = "it does not answer. Read its log; if it is not running, start it with `raftpay node run`"
+_SILENT: Final = (
+    "it does not answer. Read its log; if it is not running, start it with `raftpay node run`, or under `raftpay up`, "
+    "with `raftpay local start`"
+)
 
 T = TypeVar("T")
 

@@ -135,7 +135,7 @@ def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority:
     elif has_data:
         advice = (
             "A majority is up, so an election should end within seconds. If it does not, the nodes cannot reach each "
-            "other's peer ports, and their logs say why."
+            "other's peer ports, and their logs say why. Under `raftpay up`, `raftpay local heal` ends a cut."
         )
     return finding(
         "no_quorum",

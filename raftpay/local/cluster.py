@@ -1,4 +1,4 @@
-"""Starts, stops, kills, pauses and slows the node processes of a cluster on this machine.
+"""Starts, stops, kills, pauses, slows, cuts off and wipes the node processes of a cluster on this machine.
 
 `raftpay up`, the demo, the benchmarks and the chaos tests all use `LocalCluster`. It controls each process through the
 handle that started it, never through a pid file or a name. A node dies with the process that owns its cluster, even if
@@ -10,6 +10,7 @@ import datetime
 import fcntl
 import os
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -17,11 +18,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from enum import StrEnum
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Literal, Self, TypeVar
 
 import msgspec
 
@@ -32,7 +31,10 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.files import create_owned as create_owned
 from raftpay.local.files import load_matching_config, write_new_config
-from raftpay.local.sickness import HEALTHY, Sickness, symptoms_of
+from raftpay.local.node_process import NodeState as NodeState
+from raftpay.local.node_process import ProcessHandle
+from raftpay.local.sickness import HEALTHY, Sickness, cut_links, describe_cut, symptoms_of
+from raftpay.local.timeline import ClusterEvent, TimelineReader, log_path, record_action
 from raftpay.protocol import Founded
 from raftpay.storage.directory import IDENTITY_NAME
 from raftpay.storage.ownership import make_folders, open_or_create
@@ -49,7 +51,8 @@ READY_TIMEOUT_S: Final = 30.0
 LOCK_TIMEOUT_S: Final = 1.5
 _POLL_S: Final = 0.02
 _GUARD_TIMEOUT_S: Final = 10.0
-_LOG_TAIL_BYTES: Final = 16 * 1024
+# This is longer than a follower takes to answer, and shorter than an election timeout.
+_LAST_ANSWERS_S: Final = 0.1
 
 # Linux signals a parent's death when the *thread* that started the child ends. So all children are started from one
 # thread that lives as long as this process.
@@ -57,34 +60,6 @@ _starter = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-starter
 
 
 T = TypeVar("T")
-
-
-class NodeState(StrEnum):
-    RUNNING = "running"
-    PAUSED = "paused"
-    # STOPPED and KILLED mean that the process was ended on request.
-    STOPPED = "stopped"
-    KILLED = "killed"
-    # The process ended without being asked to.
-    DIED = "died"
-
-
-@dataclass(slots=True)
-class _Node:
-    """Tracks the process of one node of a local cluster."""
-
-    name: str
-    log: Path
-    # The handle of the process, or None before the first start.
-    process: subprocess.Popen[bytes] | None = None
-    state: NodeState = NodeState.STOPPED
-    # The offset in the log file at which the output of the current process begins.
-    log_start: int = 0
-    # The child closes this pipe once it has arranged to die with its parent.
-    guard: int | None = None
-    # The injected slowness, which lasts until `cure`, even across restarts of the process.
-    sickness: Sickness = HEALTHY
-    lock: threading.RLock = field(default_factory=threading.RLock)
 
 
 class LocalCluster:
@@ -127,7 +102,8 @@ class LocalCluster:
         self._lock_file: int | None = None
         self._close_lock = threading.Lock()
         self._config: ClusterConfig | None = None
-        self._nodes: dict[str, _Node] = {}
+        self._nodes: dict[str, ProcessHandle] = {}
+        self._cuts: frozenset[tuple[str, str]] = frozenset()
 
     # --- properties of the cluster and its nodes
 
@@ -165,7 +141,7 @@ class LocalCluster:
     def state(self, name: str) -> NodeState:
         """Return whether the node's process is running, paused, stopped, killed or has died."""
         node = self._node(name)
-        self._poll(node)
+        node.poll()
         return node.state
 
     def pid(self, name: str) -> int | None:
@@ -178,26 +154,28 @@ class LocalCluster:
         """Return the slowness that is currently injected into the node."""
         return self._node(name).sickness
 
+    @property
+    def cuts(self) -> list[tuple[str, str]]:
+        """Return the sender and the receiver of each link that `cut` has blocked."""
+        return sorted(self._cuts)
+
+    def timeline(self) -> list[ClusterEvent]:
+        """Return the recent elections, votes, lost peers and catch-ups, and what was done to the nodes, oldest first.
+
+        A node logs in the background, so an event may appear a moment after its effect. Wait for it with `wait`.
+        """
+        return TimelineReader(self.directory, self.names).read()
+
     def log_path(self, name: str) -> Path:
         return self._node(name).log
 
     def log_tail(self, name: str, lines: int = 10) -> list[str]:
         """Return the last lines that the node has written to its log since it was last started."""
-        node = self._node(name)
-        with contextlib.suppress(FileNotFoundError), node.log.open("rb") as log:
-            size = log.seek(0, os.SEEK_END)
-            log.seek(max(node.log_start, size - _LOG_TAIL_BYTES))
-            return log.read().decode(errors="replace").splitlines()[-lines:]
-        return []
+        return self._node(name).log_tail(lines)
 
     def ended(self, name: str) -> str:
         """Describe how the node's last process ended, such as "exit code 3" or "signal SIGSEGV"."""
-        process = self._node(name).process
-        if process is None or process.returncode is None:
-            return "has not ended"
-        if process.returncode < 0:
-            return f"signal {signal.Signals(-process.returncode).name}"
-        return f"exit code {process.returncode}"
+        return self._node(name).ended()
 
     # --- starting and stopping the whole cluster
 
@@ -223,7 +201,7 @@ class LocalCluster:
             os.close(lock_file)
             raise
         self._lock_file = lock_file
-        self._nodes = {name: _Node(name, self.directory / f"{name}.log") for name in self._config.nodes}
+        self._nodes = {name: ProcessHandle(name, log_path(self.directory, name)) for name in self._config.nodes}
 
     def start(self) -> None:
         """Start every node that is not running, without waiting until they serve (see `wait_ready`).
@@ -241,9 +219,9 @@ class LocalCluster:
 
         Returns the names of the nodes that had to be killed.
         """
-        asked = [node for node in self._nodes.values() if self._ask_to_stop(node)]
+        asked = [node for node in self._nodes.values() if node.ask_to_stop()]
         deadline = time.monotonic() + timeout_s
-        killed = [node.name for node in asked if not self._wait_stopped(node, deadline)]
+        killed = [node.name for node in asked if not node.wait_stopped(deadline)]
         self._close()
         return killed
 
@@ -286,7 +264,9 @@ class LocalCluster:
         with node.lock:
             if self.state(name) in (NodeState.RUNNING, NodeState.PAUSED):
                 raise LocalClusterError(f"{name} runs already ({node.state})")
-            _close_pipes(node)
+            if node.process is not None:
+                record_action(self.directory, f"{name} started")
+            node.close_pipes()
             node.guard, guarded = os.pipe()
             try:
                 self._spawn(node, guarded)
@@ -298,12 +278,14 @@ class LocalCluster:
     def stop_node(self, name: str, *, timeout_s: float = STOP_TIMEOUT_S) -> bool:
         """Send SIGTERM to a node and wait for it to shut down. Returns False if the node had to be killed."""
         node = self._running(name)
-        self._ask_to_stop(node)
-        return self._wait_stopped(node, time.monotonic() + timeout_s)
+        record_action(self.directory, f"{name} stopped")
+        node.ask_to_stop()
+        return node.wait_stopped(time.monotonic() + timeout_s)
 
     def kill(self, name: str) -> None:
         """Send SIGKILL to a node, and return when its process is gone."""
         node = self._running(name)
+        record_action(self.directory, f"{name} killed")
         with node.lock:
             assert node.process is not None
             node.state = NodeState.KILLED
@@ -318,13 +300,16 @@ class LocalCluster:
             # forever.
             if node.guard is not None:
                 select.select([node.guard], [], [], _GUARD_TIMEOUT_S)
-                _close_guard(node)
-        self._signal(name, signal.SIGSTOP, NodeState.PAUSED)
+                node.close_guard()
+        record_action(self.directory, f"{name} paused")
+        node.send_signal(signal.SIGSTOP, NodeState.PAUSED)
 
     def resume(self, name: str) -> None:
         """Send SIGCONT to a paused node, so that it continues."""
-        self._signal(name, signal.SIGCONT, NodeState.RUNNING)
-        self._send_symptoms(self._node(name))
+        node = self._running(name)
+        record_action(self.directory, f"{name} resumed")
+        node.send_signal(signal.SIGCONT, NodeState.RUNNING)
+        self._send_symptoms(node)
 
     def slow(self, name: str, sickness: Sickness) -> None:
         """Slow a node as described, such as by `Sickness(link_ms=25)`, until `cure` is called.
@@ -334,6 +319,8 @@ class LocalCluster:
         """
         if unknown := set(sickness.peers) - (set(self.names) - {name}):
             raise ConfigError(f"{name} has no link to {min(unknown)!r}: the nodes are {', '.join(self.names)}")
+        if sickness != self._node(name).sickness:
+            record_action(self.directory, f"{name} slowed: {sickness}" if str(sickness) else f"{name} cured")
         self._node(name).sickness = sickness
         for node in self._nodes.values():
             self._send_symptoms(node)
@@ -341,6 +328,65 @@ class LocalCluster:
     def cure(self, name: str) -> None:
         """Remove the slowness that `slow` has injected into a node."""
         self.slow(name, HEALTHY)
+
+    def wipe(self, name: str, *, force: bool = False) -> None:
+        """Kill a node if it runs, and delete its data, as if its disk were lost. `start_node` then starts it empty.
+
+        Raises LocalClusterError unless a majority of the voters runs without this node, because the ledger could be
+        lost otherwise. `force` skips that check.
+        """
+        data = self.config.node(name).data
+        needed = (len(self.names) - len(self.config.spares)) // 2 + 1
+        others = [other for other in self.names if other != name and (found := self.probe(other)) and found.is_voter]
+        if len(others) < needed and not force:
+            raise LocalClusterError(
+                f"{name} was not wiped, because the ledger could be lost: {needed} other voters must be running, found "
+                f"{', '.join(others) or 'none'}. Start the others and let them catch up, or force it (--force)"
+            )
+        if self.pid(name) is not None:
+            self.kill(name)
+        # The cluster file may name any directory. Only one that a node has marked as its own is deleted.
+        if (data / IDENTITY_NAME).exists():
+            try:
+                shutil.rmtree(data)
+            except OSError as error:
+                raise LocalClusterError(f"{name} is down, but {data} could not be deleted: {error}") from error
+        record_action(self.directory, f"{name} wiped")
+
+    # --- controlling the network
+
+    def cut(self, *names: str, one_way: Literal["in", "out"] | None = None, peers: Sequence[str] = ()) -> None:
+        """Cut these nodes off from all others, or only from `peers`, until `heal`. They still reach each other.
+
+        Messages vanish without an error, and clients still reach every node. `one_way` blocks only the messages that
+        come "in" to these nodes, or only those that go "out". Cuts add up, and outlast a restart of a node. Raises
+        ConfigError for an unknown node, or if no node is left on one side.
+        """
+        for name in (*names, *peers):
+            self.config.node(name)
+        others = [name for name in peers or self.names if name not in names]
+        links = cut_links(names, others, one_way)
+        record_action(self.directory, describe_cut(names, others, one_way))
+        if one_way is None:
+            # Let the answers to messages that were delivered come back first. Otherwise a leader might wait for one of
+            # them until it steps down, and never write the uncommitted entry that a tester wants to see.
+            self._set_cuts(self._cuts | cut_links(names, others, "out"))
+            time.sleep(_LAST_ANSWERS_S)
+        self._set_cuts(self._cuts | links)
+        # A node that answers has read its pipe, so the caller's next payment cannot slip through ahead of the cut.
+        for name in self.names:
+            self.probe(name)
+
+    def heal(self) -> None:
+        """End every cut. The nodes connect to each other again within a second."""
+        if self._cuts:
+            record_action(self.directory, "network healed")
+            self._set_cuts(frozenset())
+
+    def _set_cuts(self, cuts: frozenset[tuple[str, str]]) -> None:
+        self._cuts = cuts
+        for node in self._nodes.values():
+            self._send_symptoms(node)
 
     # --- queries
 
@@ -449,7 +495,7 @@ class LocalCluster:
             )
             self._new_path.unlink(missing_ok=True)
 
-    def _spawn(self, node: _Node, guarded: int) -> None:
+    def _spawn(self, node: ProcessHandle, guarded: int) -> None:
         assert self._lock_file is not None
         now = datetime.datetime.now(tz=datetime.UTC)
         with open(node.log, "ab", opener=create_owned) as log:
@@ -471,11 +517,12 @@ class LocalCluster:
                 start_new_session=True,
             ).result()
 
-    def _send_symptoms(self, node: _Node) -> None:
+    def _send_symptoms(self, node: ProcessHandle) -> None:
         with node.lock:
             # Paused nodes are skipped, because they do not read the pipe and it would fill up.
             if node.state is NodeState.RUNNING and node.process is not None and node.process.stdin is not None:
-                symptoms = symptoms_of(node.name, {name: other.sickness for name, other in self._nodes.items()})
+                sicknesses = {name: other.sickness for name, other in self._nodes.items()}
+                symptoms = symptoms_of(node.name, sicknesses, self._cuts)
                 # The process may have ended, or the pipe may be closed. Then there is nothing left to slow.
                 with contextlib.suppress(BrokenPipeError, ValueError):
                     node.process.stdin.write(msgspec.json.encode(symptoms) + b"\n")
@@ -484,57 +531,15 @@ class LocalCluster:
         run = [sys.executable, "-P", "-m", "raftpay_cli", "node", "run"]
         return [*run, "--config", str(self.config_path), "--name", name]
 
-    def _node(self, name: str) -> _Node:
+    def _node(self, name: str) -> ProcessHandle:
         self.config.node(name)
         return self._nodes[name]
 
-    def _running(self, name: str) -> _Node:
+    def _running(self, name: str) -> ProcessHandle:
         node = self._node(name)
         if self.state(name) not in (NodeState.RUNNING, NodeState.PAUSED):
             raise LocalClusterError(f"{name} is not running ({node.state})")
         return node
-
-    def _poll(self, node: _Node) -> None:
-        """Mark the node as died if its process has exited unexpectedly."""
-        with node.lock:
-            has_ended = node.process is not None and node.process.poll() is not None
-            if has_ended and node.state in (NodeState.RUNNING, NodeState.PAUSED):
-                node.state = NodeState.DIED
-
-    def _signal(self, name: str, number: signal.Signals, state: NodeState) -> None:
-        node = self._running(name)
-        with node.lock:
-            assert node.process is not None
-            node.process.send_signal(number)
-            node.state = state
-
-    def _ask_to_stop(self, node: _Node) -> bool:
-        """Send SIGTERM to a node. Returns False if the node has no live process."""
-        with node.lock:
-            self._poll(node)
-            if node.process is None or node.state not in (NodeState.RUNNING, NodeState.PAUSED):
-                return False
-            # Closing the node's stdin removes any injected slowness, so that the node stops in time.
-            _close_pipes(node)
-            node.process.terminate()
-            # Resume the process too, because a paused process would never handle SIGTERM.
-            node.process.send_signal(signal.SIGCONT)
-            node.state = NodeState.STOPPED
-            return True
-
-    def _wait_stopped(self, node: _Node, deadline: float) -> bool:
-        """Wait for a node that was asked to stop, and kill it at the deadline. Returns False if it had to be killed."""
-        assert node.process is not None
-        try:
-            node.process.wait(max(0.0, deadline - time.monotonic()))
-        except subprocess.TimeoutExpired:
-            node.state = NodeState.KILLED
-            node.process.kill()
-            node.process.wait()
-        # Death by SIGTERM counts as a clean stop, because a node that has only just started has no handler yet.
-        if node.state is NodeState.STOPPED and node.process.returncode not in (0, -signal.SIGTERM):
-            node.state = NodeState.DIED
-        return node.state is not NodeState.KILLED
 
     def _serving_leader(self) -> str | None:
         """Return the leader if a majority confirms it, or None. A paused node may wrongly believe that it leads."""
@@ -554,20 +559,8 @@ class LocalCluster:
 
     def _close(self) -> None:
         for node in self._nodes.values():
-            _close_pipes(node)
+            node.close_pipes()
         with self._close_lock:
             if self._lock_file is not None:
                 os.close(self._lock_file)
                 self._lock_file = None
-
-
-def _close_pipes(node: _Node) -> None:
-    _close_guard(node)
-    if node.process is not None and node.process.stdin is not None:
-        node.process.stdin.close()
-
-
-def _close_guard(node: _Node) -> None:
-    if node.guard is not None:
-        os.close(node.guard)
-        node.guard = None

@@ -24,18 +24,26 @@ LINE_BYTES_MAX: Final = 64 * 1024
 # This timeout allows for the slowest request, which is a graceful stop of all nodes.
 ANSWER_TIMEOUT_S: Final = 60.0
 
-Action = Literal["list", "ready", "kill", "stop", "start", "pause", "resume", "slow", "cure", "down"]
+Action = Literal[
+    "list", "ready", "kill", "stop", "start", "pause", "resume", "slow", "cure", "cut", "heal", "wipe", "down"
+]
 
 
 class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Asks the supervisor of a local cluster to perform one action."""
 
     action: Action
-    # A node's name, or "leader". It is empty for the actions list, ready and down.
+    # A node's name, or "leader". It is empty for the actions list, ready, heal and down.
     node: str = ""
     # The slowness to inject, for the action slow only. Other actions omit the field, because an older supervisor would
     # reject it.
     sickness: Sickness | None = None
+    # Further nodes to which the action applies.
+    more_nodes: tuple[str, ...] = ()
+    # These are the arguments of `LocalCluster.cut` and `LocalCluster.wipe`.
+    one_way: Literal["in", "out"] | None = None
+    peers: tuple[str, ...] = ()
+    force: bool = False
 
 
 class NodeProcess(Struct, frozen=True):
@@ -49,6 +57,8 @@ class NodeProcess(Struct, frozen=True):
     client: str
     log: str
     sickness: Sickness = HEALTHY
+    # The nodes that this node's messages do not reach, because of a cut.
+    cut_to: list[str] = []
 
 
 class ControlReply(Struct, frozen=True):
@@ -58,7 +68,7 @@ class ControlReply(Struct, frozen=True):
     error: str | None = None
     # True if the request itself was invalid.
     is_misuse: bool = False
-    # The name of the node that the request affected.
+    # The name of the node that the request affected; of several, the first.
     node: str = ""
     # A sentence to show to the user.
     message: str = ""

@@ -1,6 +1,6 @@
-"""Slows a node's disk, CPU or network from inside its process. Only nodes started by a `LocalCluster` load this.
+"""Slows a node or cuts its links, from inside its process. Only nodes started by a `LocalCluster` load this.
 
-1. Instructions arrive on stdin, a pipe that only the cluster's owner holds. No port, file or signal can slow a node.
+1. Instructions arrive on stdin, a pipe that only the cluster's owner holds. No port, file or signal injects a fault.
 2. When that pipe closes, all faults are removed, so a node cannot stay slow after its owner dies.
 3. A healthy node runs none of this code: the delays are installed on request, and removed afterwards.
 4. Nothing is logged or reported. The node and its peers see only the symptoms, as with a real fault.
@@ -69,6 +69,7 @@ class _FaultInjector:
 
     def _apply(self, symptoms: Symptoms) -> None:
         before, self._symptoms = self._symptoms, symptoms
+        self._transport.cut(to=symptoms.cut_to, senders=symptoms.cut_from)
         for name, sync in _SYNCS.items():
             setattr(_SYNCING, name, _slowed(sync, symptoms.disk_s) if symptoms.disk_s else sync)
         if symptoms.cpu_share != before.cpu_share:

@@ -1,10 +1,10 @@
-"""Describes the faults that `raftpay local slow` can inject into a node: a slow disk, CPU or network.
+"""Describes the faults that `raftpay local` can inject into a node: a slow disk, CPU or network, and cut links.
 
 `LocalCluster` keeps a `Sickness` for each node. After every change it sends each process its `Symptoms`, as one JSON
 line on stdin, and fault_injection.py applies them inside the process.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -30,7 +30,8 @@ class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     cpu_percent: float = 100
     # The delay added to each message between the node and its peers, both ways. Client connections are not slowed.
     link_ms: float = 0
-    # The chance that a message to or from a peer is lost, which stalls the connection as it would stall TCP.
+    # The chance that a message to or from a peer is lost, which stalls the connection as it would stall TCP. At 100
+    # the link is cut.
     loss_percent: float = 0
     # The nodes whose links to this node are slow or lossy. Empty means all nodes.
     peers: tuple[str, ...] = ()
@@ -69,19 +70,45 @@ class Symptoms(Struct, frozen=True):
     cpu_share: float = 1
     # The slow or lossy links, keyed by the peer's name.
     links: dict[str, Link] = {}
+    # The peers that this node's messages do not reach, and those whose messages do not reach this node.
+    cut_to: frozenset[str] = frozenset()
+    cut_from: frozenset[str] = frozenset()
 
 
-def symptoms_of(name: str, sicknesses: Mapping[str, Sickness]) -> Symptoms:
-    """Return the faults that the node `name` must inject, given the sickness of every node.
+def cut_links(names: Sequence[str], others: Sequence[str], one_way: str | None) -> set[tuple[str, str]]:
+    """Return the sender and receiver of each link that a cut between two groups blocks. Raises ConfigError."""
+    if not names or not others:
+        raise ConfigError("a cut needs at least one node on each side: name some of the nodes, but not all")
+    if one_way not in (None, "in", "out"):
+        raise ConfigError(f"one_way is {one_way!r}, expected 'in', 'out' or None")
+    outgoing = {(name, other) for name in names for other in others}
+    incoming = {(other, name) for name, other in outgoing}
+    return {None: outgoing | incoming, "in": incoming, "out": outgoing}[one_way]
+
+
+def describe_cut(names: Sequence[str], others: Sequence[str], one_way: str | None) -> str:
+    group, rest = ", ".join(names), ", ".join(others)
+    if one_way is None:
+        return f"{group} cut off: no messages to or from {rest}"
+    return f"{group} cut one way: no messages {'from' if one_way == 'in' else 'to'} {rest}"
+
+
+def symptoms_of(name: str, sicknesses: Mapping[str, Sickness], cuts: Collection[tuple[str, str]] = ()) -> Symptoms:
+    """Return the faults that the node `name` must inject, given the sickness of every node and the cut links.
 
     A process delays only what it sends, so both ends of a slow link get symptoms.
     """
     links = {}
+    cut_to = {receiver for sender, receiver in cuts if sender == name}
+    cut_from = {sender for sender, receiver in cuts if receiver == name}
     for peer in sicknesses.keys() - {name}:
         pairs = ((sicknesses[name], peer), (sicknesses[peer], name))
         ends = [sickness for sickness, other in pairs if not sickness.peers or other in sickness.peers]
         link = Link(sum(end.link_ms for end in ends) / 1000, min(1, sum(end.loss_percent for end in ends) / 100))
-        if link != Link():
+        if any(end.loss_percent == 100 for end in ends):
+            cut_to.add(peer)
+            cut_from.add(peer)
+        elif link != Link():
             links[peer] = link
     own = sicknesses[name]
-    return Symptoms(own.disk_ms / 1000, own.cpu_percent / 100, links)
+    return Symptoms(own.disk_ms / 1000, own.cpu_percent / 100, links, frozenset(cut_to), frozenset(cut_from))

@@ -7,7 +7,7 @@ stays down until someone starts it, because a silent restart would hide a failur
 import asyncio
 import contextlib
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Final
 
@@ -24,6 +24,8 @@ from raftpay.local.control import (
     encode,
     listen,
 )
+from raftpay.local.sickness import describe_cut
+from raftpay.local.timeline import TimelineReader
 
 _LOOK_S: Final = 0.2
 # `raftpay local start` waits this long for the new process to report its status.
@@ -106,7 +108,12 @@ class Supervisor:
         self._ready.set()
 
     async def _watch(self) -> None:
+        timeline = TimelineReader(self._cluster.directory, self._cluster.names)
+        await asyncio.to_thread(timeline.read)  # Skip what happened before the cluster was ready.
         while not self._stop_asked.is_set():
+            for event in await asyncio.to_thread(timeline.read):
+                if event.kind in ("elected", "steps_down"):
+                    self._say(f"{event.node} {event.text}")
             for name in await asyncio.to_thread(self._cluster.died):
                 if name not in self._reported:
                     self._reported.add(name)
@@ -206,12 +213,42 @@ class Supervisor:
         return self._answer(leader=await asyncio.to_thread(self._cluster.leader))
 
     def _do(self, request: ControlRequest) -> ControlReply:
-        """Execute a control request that concerns one node. This blocks, so it runs in a thread."""
+        """Execute a control request that acts on nodes. This blocks, so it runs in a thread."""
         cluster = self._cluster
+        if request.action == "heal":
+            message = "the network is healed" if cluster.cuts else "nothing was cut"
+            cluster.heal()
+            return self._answer(message=message + self._still_sick())
         leader = cluster.leader()
-        if request.node == "leader" and leader is None:
+        names = self._resolve((request.node, *request.more_nodes), leader)
+        if request.action == "cut":
+            peers = self._resolve(request.peers, leader)
+            cluster.cut(*names, one_way=request.one_way, peers=peers)
+            others = [name for name in peers or cluster.names if name not in names]
+            message = f"{describe_cut(names, others, request.one_way)}. End that with `raftpay local heal`"
+            return self._answer(node=names[0], message=message)
+        done: list[str] = []
+        for name in names:
+            try:
+                done.append(self._do_to(name, request, leader))
+            except LocalClusterError as error:
+                # The caller must learn which nodes were affected before the failure.
+                raise LocalClusterError("\n".join([*done, str(error)])) from error
+        return self._answer(node=names[0], message="\n".join(done))
+
+    def _resolve(self, nodes: Sequence[str], leader: str | None) -> list[str]:
+        """Replace the word "leader" with its name. Raises for an unknown node, before anything is done."""
+        if "leader" in nodes and leader is None:
             raise LocalClusterError("no node leads at the moment: name the node, or try again")
-        name = leader if request.node == "leader" and leader is not None else request.node
+        names = (leader if node == "leader" and leader is not None else node for node in nodes)
+        return [self._cluster.config.node(name).name for name in dict.fromkeys(names)]
+
+    def _still_sick(self) -> str:
+        return "".join(f"; {name} is still sick" for name in self._cluster.names if str(self._cluster.sickness(name)))
+
+    def _do_to(self, name: str, request: ControlRequest, leader: str | None) -> str:
+        """Apply the request's action to one node, and return a sentence that says what was done."""
+        cluster = self._cluster
         was = ", the leader," if name == leader else ""
         match request.action:
             case "kill":
@@ -242,12 +279,13 @@ class Supervisor:
                 cluster.cure(name)
                 # List the nodes that are still slowed, because "leader" may now mean another node than the one that was
                 # slowed.
-                message += "".join(
-                    f"; {other} is still sick" for other in cluster.names if str(cluster.sickness(other))
-                )
+                message += self._still_sick()
+            case "wipe":
+                cluster.wipe(name, force=request.force)
+                message = f"{name}{was} is down and its data is deleted; start it with `raftpay local start {name}`"
             case _:
                 message = self._start(name)
-        return self._answer(node=name, message=message)
+        return message
 
     def _start(self, name: str) -> str:
         cluster = self._cluster
@@ -276,6 +314,7 @@ class Supervisor:
                 cluster.address(name),
                 str(cluster.log_path(name)),
                 cluster.sickness(name),
+                [receiver for sender, receiver in cluster.cuts if sender == name],
             )
             for name in cluster.names
         ]

@@ -211,9 +211,11 @@ class _Connection(asyncio.Protocol):
 class _Dialler:
     """Maintains the outgoing connection to one peer, and redials with jittered exponential backoff when it ends."""
 
-    def __init__(self, options: RaftOptions, peer: str, address: str, events: PeerEvents) -> None:
+    def __init__(
+        self, options: RaftOptions, peer: str, address: str, events: PeerEvents, cut_to: Container[str]
+    ) -> None:
         self._options, self._peer, self.address = options, peer, address
-        self._events = events
+        self._events, self._cut_to = events, cut_to
         # The host that the peer is expected to call from: the IP address last dialled, or else the configured host.
         self.host, _ = split_address(address)
         # The connection on which messages are sent, once the peer has accepted our hello.
@@ -240,7 +242,7 @@ class _Dialler:
         pause_s = self._options.reconnect_min_s
         while True:
             self._wake.clear()
-            if await self._serve_one_connection():
+            if self._peer not in self._cut_to and await self._serve_one_connection():
                 pause_s = self._options.reconnect_min_s
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s * random.uniform(0.5, 1.0)):
@@ -354,6 +356,9 @@ class PeerTransport:
         self._unauthenticated = LogThrottle()
         # The last encoded message is cached, because the same message often goes to several followers.
         self._encoded: tuple[Message, tuple[FramePriority, list[bytes]]] | None = None
+        # The peers that are not dialled, and those that are not listened to. Both are empty unless `cut` was called.
+        self._cut_to: set[str] = set()
+        self._cut_from: frozenset[str] = frozenset()
 
     async def start(self) -> None:
         """Listen on our own peer address and dial the peers. Raises ConfigError if the port is not available."""
@@ -376,6 +381,22 @@ class PeerTransport:
         reasons = [dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal]
         return next(filter(version_problem, reasons), reasons[0] if reasons else "")
 
+    def cut(self, *, to: frozenset[str], senders: frozenset[str]) -> None:
+        """Simulate a partition: stop dialling the peers in `to`, and stop reading from `senders`.
+
+        Open connections fall silent, as they do when packets are dropped. When a cut ends, they are closed, so that
+        what was sent meanwhile is lost. Only the fault injector of a local cluster calls this, at both ends of a link.
+        """
+        for peer, connection in list(self._incoming.items()):
+            assert connection.transport is not None
+            if peer in senders - self._cut_from and not connection.is_closed:
+                connection.transport.pause_reading()
+            elif peer in self._cut_from - senders:
+                connection.close()
+        self._cut_from = senders
+        self._cut_to.clear()
+        self._cut_to.update(to)
+
     def outgoing(self) -> dict[str, _Connection]:
         """Return the open connection on which this node sends to each peer."""
         return {peer: dialler.connection for peer, (dialler, _) in self._diallers.items() if dialler.connection}
@@ -396,7 +417,7 @@ class PeerTransport:
                 if peer not in wanted and peer in self._incoming:
                     self._incoming[peer].close()
         for peer in sorted(wanted.keys() - self._diallers.keys()):
-            dialler = _Dialler(self._options, peer, wanted[peer], self._events)
+            dialler = _Dialler(self._options, peer, wanted[peer], self._events, self._cut_to)
             self._diallers[peer] = dialler, asyncio.create_task(dialler.run(), name=f"dial {peer}")
 
     async def stop(self) -> None:
@@ -450,6 +471,9 @@ class PeerTransport:
             return
         if not isinstance(message, Hello):
             raise ProtocolError(f"expected a hello, found {type(message).__name__}")
+        if message.sender in self._cut_from:
+            connection.close()
+            return
         reason = self._misnamed(connection, message) or refusal(
             self._events.hello(message.sender), message, self._diallers
         )

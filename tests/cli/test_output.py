@@ -15,11 +15,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from rich.text import Text
 
 from raftpay import Account, Client, TransferQuery, TransferRecord
 from raftpay.ledger import Command, CreateAccounts
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import MEANINGS, ExitCode
+from raftpay_cli.output import redraw
 from tests.cli.test_root import all_commands
 from tests.conftest import QUICK
 from tests.payments.scripted_node import Fate, ScriptedNode
@@ -58,6 +60,7 @@ QUERIES = {
     ("drill", "list"),
     ("bench", "compare"),
     ("local", "list"),
+    ("local", "logs"),
     ("node", "ready"),
     ("node", "live"),
     ("sim",),
@@ -69,7 +72,7 @@ QUERIES = {
 DRILLS = {
     ("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site", "harmless")
 }
-LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), ("drill", "system"), *DRILLS}
+LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), ("drill", "system"), ("local", "load"), *DRILLS}
 # A lost token would be lost for ever, so it is printed first.
 # `access remove` needs TLS, and is tried in cluster/test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}
@@ -80,6 +83,7 @@ ALIKE = {
     ("account", "update"),
     *(("transaction", verb) for verb in ("reverse", "post", "void")),
     ("account", "close"),
+    *(("local", verb) for verb in ("cut", "heal", "wipe")),
     ("local", "cure"),
     ("local", "pause"),
     ("local", "resume"),
@@ -191,6 +195,19 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def paid(cluster: LocalCluster, *, reference: str) -> list[TransferRecord]:
     with Client([cluster.address(name) for name in cluster.names]) as client:
         return client.query_transfers(TransferQuery(reference=reference)).items
+
+
+def test_a_watched_screen_keeps_its_top_and_counts_the_lines_that_do_not_fit(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "LINES": "5"}.items():
+        monkeypatch.setenv(name, value)
+
+    redraw(Text(f"line {number}") for number in range(10))
+
+    first, *others = capsys.readouterr().out.splitlines()
+    assert first.endswith("line 0")
+    assert others == ["line 1", "line 2", "… 7 more lines: enlarge the window, or leave out --watch"]
 
 
 def test_every_command_changes_nothing_or_is_tried_with_a_full_disk() -> None:

@@ -164,6 +164,25 @@ def test_a_foreign_page_cannot_press_the_buttons(up):
     assert web.get("/v1/tester")["deeds"] == []
 
 
+def test_a_partition_and_a_lost_disk_are_seen_in_the_timeline(up, page):
+    page.one("#cut-leader").click()
+    page.wait_for_text("#node-list .quiet", "cannot reach")
+    page.wait_for_text('#events [data-kind="steps_down"]', "no majority answers")
+    assert len(page.texts("#ring .blocked")) == 2
+
+    page.one("#heal").click()
+    page.wait(lambda: not page.texts("#ring .blocked"))
+    page.order("n1", "wipe")
+    page.wait_for_text('#events [data-kind="action"]', "n1 wiped")
+    page.order("n2", "wipe")
+    page.wait_for_text("#order-note", "n2 was not wiped")
+
+    page.order("n1", "start")
+    page.wait_for_text("#rate .deed", "n1 started")
+    page.wait(lambda: page.texts("#node-list .role").count("follower") == 2)
+    page.wait_for_text("#events tr", "has caught up")
+
+
 def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, page):
     web, process = up
     page.one("#load").click()

@@ -49,7 +49,7 @@ def wait_quick(cluster: LocalCluster, client: Client, most_s: float) -> None:
 
 @pytest.mark.parametrize(
     ("sickness", "least_s"),
-    [(Sickness(disk_ms=60), 0.06), (Sickness(link_ms=15), 0.06), (Sickness(loss_percent=100), 0.1)],
+    [(Sickness(disk_ms=60), 0.06), (Sickness(link_ms=15), 0.06), (Sickness(loss_percent=50), 0.1)],
     ids=["disk", "link", "loss"],
 )
 def test_payments_are_slow_while_all_nodes_are_sick_and_no_node_restarts(

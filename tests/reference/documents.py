@@ -57,6 +57,7 @@ SCRIPT = """
     | transfer bank ann 1.00 --id lost
     local kill | n3
     local list |
+    local logs |
     status |
     doctor |
     down |

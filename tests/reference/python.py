@@ -15,7 +15,15 @@ from raftpay import config, pytest_plugin
 from raftpay.client.async_client import Aim, How
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.results import Result
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.timeline import ClusterEvent
 from tests.reference.markdown import members, one_line, prose, table
+
+# The members of `LocalCluster` with which a test injects faults and watches their effect.
+FOR_TESTS = {
+    *("addresses", "names", "address", "probe", "leader", "wait_leader", "wait_ready", "wait", "timeline"),
+    *("start_node", "stop_node", "kill", "pause", "resume", "slow", "cure", "wipe", "cut", "heal", "cuts"),
+}
 
 
 def blocks() -> Iterator[str]:
@@ -41,6 +49,9 @@ def blocks() -> Iterator[str]:
     yield "## pytest fixtures"
     fixtures = {name: item for name, item in vars(pytest_plugin).items() if name.startswith("raftpay_")}
     yield table(["fixture", "gives"], [(f"`{name}`", item.__doc__) for name, item in fixtures.items()])
+    yield from ("### LocalCluster", "The cluster fixtures give this class, from `raftpay.local.cluster`.")
+    yield from _methods(LocalCluster, frozenset(vars(LocalCluster).keys() - FOR_TESTS))
+    yield from _class(ClusterEvent)
 
 
 def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:

@@ -24,7 +24,7 @@ from raftpay.health.findings import Finding
 from raftpay.health.observations import ObservedNode
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import console, emit, format_duration, format_time, styled_word, table
+from raftpay_cli.output import console, emit, format_duration, format_time, redraw, styled_word, table
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import write_error_of
 
@@ -72,9 +72,7 @@ def _watch(settings: CliSettings) -> None:
             while write_error_of(sys.stdout) is None:
                 view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
                 nodes = observe(view, settings.certificate(), nodes)
-                parts = tables(settings, view, _findings(nodes))
-                screen.clear()
-                emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
+                redraw(tables(settings, view, _findings(nodes)))
                 time.sleep(WATCH_INTERVAL_S)
         except KeyboardInterrupt:
             return

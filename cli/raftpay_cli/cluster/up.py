@@ -73,7 +73,7 @@ def up(
     After that the file is used as it is, and missing data is an error, never the start of a new ledger.
 
     It also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
-    Without TLS the dashboard has buttons that start a load, and kill, pause or slow a node.
+    Without TLS the dashboard has buttons that start a load, and kill, pause, slow, cut off or wipe a node.
 
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
     outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
@@ -182,6 +182,7 @@ def _next_steps(directory: Path, *, ending: str) -> str:
         "  raftpay account create alice EUR",
         "  raftpay transfer bank alice 12.34",
         "  raftpay local kill leader",
+        "  raftpay local logs",
         ending,
     ]
     return "\n".join(lines)

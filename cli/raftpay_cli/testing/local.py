@@ -1,8 +1,9 @@
-"""The `raftpay local` commands, which ask the supervisor of `raftpay up` to kill, stop, start, pause or slow a node."""
+"""The `raftpay local` commands, which ask the supervisor of `raftpay up` to inject a fault or to end it."""
 
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal
 
 import click
 import msgspec
@@ -13,14 +14,19 @@ from raftpay_cli.command import CliGroup, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, styled_word, table
 from raftpay_cli.settings import CliSettings
+from raftpay_cli.testing.local_timeline import load, logs
 
 
 @click.group(cls=CliGroup)
 def local() -> None:
-    """Kill, stop, start, pause or slow a node of a local cluster started with `raftpay up`.
+    """Break a local cluster that `raftpay up` has started, and watch what it does.
 
     NODE is a node's name, such as n1, or the word "leader".
     """
+
+
+local.add_command(load)
+local.add_command(logs)
 
 
 def _show_list(settings: CliSettings, answer: ControlReply) -> None:
@@ -29,14 +35,15 @@ def _show_list(settings: CliSettings, answer: ControlReply) -> None:
         pid = "-" if node.pid is None else str(node.pid)
         shown.add_row(node.name, styled_word(node.state), pid, node.client, os.path.relpath(node.log))
     sick = [f"{node.name} is sick: {node.sickness}" for node in answer.nodes if str(node.sickness)]
-    emit(msgspec.to_builtins(answer.nodes), is_json=settings.is_json, table=lambda: [shown, *sick])
+    cut = [f"{node.name} cannot reach {', '.join(node.cut_to)}" for node in answer.nodes if node.cut_to]
+    emit(msgspec.to_builtins(answer.nodes), is_json=settings.is_json, table=lambda: [shown, *sick, *cut])
 
 
 @local.command("list")
 @data_option
 @pass_settings
 def list_nodes(settings: CliSettings, data: Path | None) -> int:
-    """List the node processes: state, process id, address, log, and how they are slowed."""
+    """List the node processes: state, process id, address, log, and how they are slowed or cut off."""
     _show_list(settings, send(settings.directory(data), ControlRequest("list")))
     return ExitCode.OK
 
@@ -45,7 +52,7 @@ def _send_order(settings: CliSettings, data: Path | None, order: ControlRequest)
     answer = send(settings.directory(data), order)
     settings.mark_done(f"{answer.message}.")
     value = {"action": order.action, "node": answer.node, "message": answer.message}
-    emit(value, is_json=settings.is_json, table=lambda: [answer.message])
+    emit(value, is_json=settings.is_json, table=answer.message.splitlines)
     return ExitCode.OK
 
 
@@ -62,7 +69,9 @@ def _severity_option(flag: str, field: str, help_line: str) -> Callable[[Callabl
 @_severity_option("--cpu", "cpu_percent", "The node runs for only PERCENT of every 100 ms, as under a CPU quota.")
 @_severity_option("--link", "link_ms", "Messages to and from the other nodes take MS milliseconds longer, each way.")
 @_severity_option(
-    "--loss", "loss_percent", "PERCENT of those messages are lost; each loss stalls its connection for 200 ms."
+    "--loss",
+    "loss_percent",
+    "PERCENT of those messages are lost, each stalling its link for 200 ms; 100 cuts the link.",
 )
 @click.option("--to", "peers", multiple=True, metavar="NODE", help="Only the link to this node is slow or lossy.")
 @data_option
@@ -84,15 +93,61 @@ def slow(
     return _send_order(settings, data, ControlRequest("slow", node, Sickness(peers=peers, **given)))
 
 
+@local.command()
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
+@click.option(
+    "--one-way", type=click.Choice(["in", "out"]), help="Block only the messages that come in to NODE, or that go out."
+)
+@click.option("--from", "peers", multiple=True, metavar="NODE", help="Cut only the link with this node; repeatable.")
+@data_option
+@pass_settings
+def cut(
+    settings: CliSettings,
+    nodes: tuple[str, ...],
+    one_way: Literal["in", "out"] | None,
+    peers: tuple[str, ...],
+    data: Path | None,
+) -> int:
+    """Partition the network: the named nodes reach each other, but not the other nodes.
+
+    Messages vanish without an error, and clients still reach every node. Cuts add up, survive a restart of a node, and
+    last until `raftpay local heal` or the end of `raftpay up`. The command needs no root, and only affects nodes that
+    `raftpay up` has started.
+    """
+    order = ControlRequest("cut", nodes[0], more_nodes=nodes[1:], one_way=one_way, peers=peers)
+    return _send_order(settings, data, order)
+
+
+@local.command()
+@data_option
+@pass_settings
+def heal(settings: CliSettings, data: Path | None) -> int:
+    """End every partition that `raftpay local cut` has made."""
+    return _send_order(settings, data, ControlRequest("heal"))
+
+
+@local.command()
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
+@click.option("--force", is_flag=True, help="Do it even if the ledger may be lost.")
+@data_option
+@pass_settings
+def wipe(settings: CliSettings, nodes: tuple[str, ...], force: bool, data: Path | None) -> int:
+    """Kill NODE and delete its data, as if its disk were lost. Started again, it fetches everything from the others.
+
+    Without --force, the command refuses unless a majority of the voters runs without NODE.
+    """
+    return _send_order(settings, data, ControlRequest("wipe", nodes[0], more_nodes=nodes[1:], force=force))
+
+
 def _add(action: Action, help_line: str) -> None:
-    """Register a subcommand that applies one action, such as "kill" or "pause", to one node."""
+    """Register a subcommand that applies one action, such as "kill" or "pause", to each named node."""
 
     @local.command(action, help=help_line)
-    @click.argument("node")
+    @click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
     @data_option
     @pass_settings
-    def command_for_action(settings: CliSettings, node: str, data: Path | None) -> int:
-        return _send_order(settings, data, ControlRequest(action, node))
+    def command_for_action(settings: CliSettings, nodes: tuple[str, ...], data: Path | None) -> int:
+        return _send_order(settings, data, ControlRequest(action, nodes[0], more_nodes=nodes[1:]))
 
 
 _add("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")

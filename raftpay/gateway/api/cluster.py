@@ -33,6 +33,7 @@ class NodeView(Struct, omit_defaults=True):
     lag: Annotated[int | None, Meta(description="Committed log entries that it has not applied yet.")] = None
     uptime_s: float | None = None
     is_spare: Annotated[bool, Meta(description="It votes only once a voter is gone. Left out if false.")] = False
+    last_index: Annotated[int | None, Meta(description="The last entry in its log, committed or not.")] = None
 
 
 class ClusterView(Struct):
@@ -92,7 +93,7 @@ def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
         return NodeView(node.name, node.address, node.zone, node.is_voter, "unreachable", is_spare=node.is_spare)
     lag = max(0, commit_index - status.applied_index)
     details = status.role, status.version, status.term, status.applied_index, lag, status.uptime_s
-    return NodeView(node.name, node.address, node.zone, node.is_voter, *details, is_spare=node.is_spare)
+    return NodeView(node.name, node.address, node.zone, node.is_voter, *details, node.is_spare, status.last_index)
 
 
 def _is_admitted(epoch: EpochInfo, call: ApiCall) -> bool:

@@ -73,7 +73,7 @@ function marks(axes, deeds, hasLabels) {
     const [x, length] = [axes.x(time_s), label.length * LETTER_WIDTH];
     const start = x + 5 + length > axes.width ? x - 5 - length : x + 5;
     const row = hasLabels ? freeUntil.findIndex((until) => Math.max(x, start + length) + 4 < until) : -1;
-    const rule = shape("line", { class: "deed", x1: x, x2: x, y1: Math.max(0, row) * LABEL_ROW + 2, y2: axes.floor }, shape("title", {}, label));
+    const rule = shape("line", { class: "deed", x1: x, x2: x, y1: (row < 0 && hasLabels ? LABEL_ROWS : Math.max(0, row)) * LABEL_ROW + 2, y2: axes.floor }, shape("title", {}, label));
     if (row < 0) return [rule];
     freeUntil[row] = Math.min(x, start);
     const place = start < x ? { x: x - 5, "text-anchor": "end" } : { x: start };

@@ -6,6 +6,7 @@ import { Failure, ask, repeat, signIn, signOut } from "./gateway.js";
 import { startLedger } from "./ledger.js";
 import { drawNodes } from "./nodes.js";
 import { drawTester, startTester } from "./tester.js";
+import { drawTimeline } from "./timeline.js";
 
 const PAUSE_S = 0.7;
 const TOTALS_PAUSE_S = 3;
@@ -90,6 +91,7 @@ function draw() {
   write(byId("subline"), subline);
   document.title = { good: "raftpay", warn: "Needs attention · raftpay", bad: "No payments · raftpay", unknown: "No answer · raftpay" }[tone];
   drawTester(state.testing);
+  drawTimeline(state.testing);
   drawNodes(state.seen, state.testing, isKnown);
   if (!state.seen) return;
   const { cluster, diagnosis, activity } = state.seen;

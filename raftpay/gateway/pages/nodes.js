@@ -14,7 +14,9 @@ function describe(name, seen, testing, isKnown) {
   const node = seen?.cluster.nodes.find((one) => one.name === name);
   const process = testing?.nodes.find((one) => one.name === name);
   const finding = seen?.diagnosis.findings.find((one) => one.node === name);
-  const about = { name, process, details: [node?.zone, process?.sickness].filter(Boolean) };
+  const cutTo = (testing?.cuts ?? []).filter(([sender]) => sender === name).map(([, receiver]) => receiver);
+  const cut = cutTo.length ? `cannot reach ${cutTo.join(", ")}` : "";
+  const about = { name, process, cutTo, details: [node?.zone, cut, process?.sickness].filter(Boolean) };
   if (!isKnown || !node) return { ...about, kind: "unknown", role: "unknown" };
   const down = { ...about, kind: "down", details: node.is_spare ? ["spare", ...about.details] : about.details };
   if (process && process.state !== "running") return { ...down, role: process.state };
@@ -23,7 +25,7 @@ function describe(name, seen, testing, isKnown) {
   const leads = name === seen.cluster.leader;
   const counted = node.is_voter ? node.role : node.is_spare ? "spare" : "learner";
   const role = node.role === "leader" && !leads ? "leader, not serving" : counted;
-  const details = [`lag ${count(node.lag)}`, ...about.details];
+  const details = [`term ${node.term}`, `log ${count(node.last_index)}`, `lag ${count(node.lag)}`, ...about.details];
   return { ...about, kind: leads ? "leader" : "follower", role, details, term: node.term, cause: finding?.cause };
 }
 
@@ -41,7 +43,8 @@ function drawRing(nodes) {
   const places = nodes.map((_, index) => placeOf(index, nodes.length));
   const links = nodes.flatMap((one, first) => nodes.slice(0, first).map((other, second) => {
     const kinds = [one.kind, other.kind];
-    const kind = kinds.includes("down") ? "cut" : kinds.includes("leader") ? "led" : "";
+    const isCut = one.cutTo.includes(other.name) || other.cutTo.includes(one.name);
+    const kind = isCut ? "cut blocked" : kinds.includes("down") ? "cut" : kinds.includes("leader") ? "led" : "";
     const colour = colourOf(one.kind === "leader" ? first : second);
     const [from, to] = [places[first], places[second]];
     return shape("line", { class: `link ${kind} ${colour}`, x1: from.x, y1: from.y, x2: to.x, y2: to.y });

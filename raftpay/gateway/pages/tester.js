@@ -31,7 +31,7 @@ export function nodeButtons(node) {
     const button = element("button", { type: "button" });
     return onClick(button, () => ["v1/tester/node", { node, action: button.dataset.action }]);
   };
-  const buttons = Array.from({ length: 6 }, make);
+  const buttons = Array.from({ length: 10 }, make);
   const whole = element("p", { class: "orders" }, ...buttons);
 
   function update(process) {
@@ -45,6 +45,10 @@ export function nodeButtons(node) {
       ["cpu", "Slow CPU", isAlive],
       ["link", "Slow link", isAlive],
       ["cure", "Cure", Boolean(process.sickness)],
+      ["cut", "Cut off", true],
+      ["cut-in", "Cut incoming", true],
+      ["cut-out", "Cut outgoing", true],
+      ["wipe", "Wipe disk", true],
     ];
     offers.forEach(([action, label, isEnabled], index) => {
       const button = buttons[index];
@@ -58,7 +62,7 @@ export function nodeButtons(node) {
 }
 
 function noteOf(load) {
-  if (!load) return "The load pays 200 times a second in the test currency XTS. Its accounts and payments stay in this ledger.";
+  if (!load) return "The load pays 200 times a second in the test currency XTS. Its accounts and payments stay in this ledger. For a report to keep, run raftpay local load.";
   if (load.failure) return `The load has failed: ${load.failure}`;
   if (load.unchecked) return `The counts are from the last check: ${load.unchecked}.`;
   const refused = load.refused ? ` The ledger refused ${count(load.refused)}.` : "";
@@ -70,6 +74,7 @@ export function drawTester(testing) {
   const { load } = testing;
   isLoadRunning = Boolean(load?.is_running);
   write(byId("load"), isLoadRunning ? "Stop load" : "Start load");
+  enable(byId("heal"), testing.cuts.length > 0);
   write(byId("load-note"), noteOf(load));
   write(byId("acknowledged"), count(load?.acknowledged));
   write(byId("checked"), count(load?.count?.judged));
@@ -88,4 +93,6 @@ export function startTester(askTester) {
   byId("tester").hidden = false;
   onClick(byId("load"), () => ["v1/tester/load", { is_running: !isLoadRunning }]);
   onClick(byId("kill-leader"), () => ["v1/tester/node", { node: "leader", action: "kill" }]);
+  onClick(byId("cut-leader"), () => ["v1/tester/node", { node: "leader", action: "cut" }]);
+  onClick(byId("heal"), () => ["v1/tester/node", { node: "", action: "heal" }]);
 }

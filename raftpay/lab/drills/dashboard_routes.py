@@ -1,4 +1,4 @@
-"""The HTTP routes behind the dashboard's test buttons, which start a load and kill, pause or slow down nodes.
+"""The HTTP routes behind the dashboard's test buttons, which start a load and inject faults, and its timeline.
 
 Only `raftpay up` serves these routes, and only without TLS, because no access role is meant to allow such actions.
 """
@@ -19,30 +19,24 @@ from raftpay.gateway.routes import ApiCall, Route, route
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.control import ControlRequest, send
 from raftpay.local.sickness import USUAL
+from raftpay.local.timeline import ACTION, ClusterEvent, TimelineReader, record_action
 
 if TYPE_CHECKING:
     from raftpay.lab.drills.dashboard_load import DashboardLoad
 
 _ACTIONS_MAX: Final = 200
+_EVENTS_MAX: Final = 200
 _STRENGTHS: Final = {"disk": "disk_ms", "cpu": "cpu_percent", "link": "link_ms"}
-_LABELS: Final = {
-    "kill": "{} killed",
-    "start": "{} started",
-    "pause": "{} paused",
-    "resume": "{} resumed",
-    "cure": "{} cured",
-    "disk": "{}: slow disk",
-    "cpu": "{}: slow CPU",
-    "link": "{}: slow link",
-}
 
 
 class NodeOrder(ApiInput, frozen=True):
     """A request to act on one node. The actions "disk", "cpu" and "link" add that slowdown to any existing ones."""
 
-    # A node's name, or "leader".
+    # A node's name, or "leader". The action "heal" ignores it.
     node: str
-    action: Literal["kill", "start", "pause", "resume", "cure", "disk", "cpu", "link"]
+    action: Literal[
+        "kill", "start", "pause", "resume", "cure", "disk", "cpu", "link", "cut", "cut-in", "cut-out", "heal", "wipe"
+    ]
 
 
 class LoadOrder(ApiInput, frozen=True):
@@ -50,7 +44,7 @@ class LoadOrder(ApiInput, frozen=True):
 
 
 class TesterAction(Struct, frozen=True):
-    """One action taken with the dashboard's test buttons, with its time in seconds since the Unix epoch."""
+    """One thing that a tester did, with its time in seconds since the Unix epoch."""
 
     time_s: float
     label: str
@@ -66,12 +60,15 @@ class NodeProcessState(Struct, frozen=True):
 
 
 class TesterState(Struct, frozen=True):
-    """The state of the dashboard's test panel: the nodes, the recent actions and the test load."""
+    """The state of the dashboard's test panel: the nodes, the recent actions, the test load and the timeline."""
 
     nodes: list[NodeProcessState]
     deeds: list[TesterAction]
     # The `LoadProgress` of the latest load, or None if no load was started yet.
     load: Struct | None
+    # The sender and the receiver of each link that is cut.
+    cuts: list[tuple[str, str]]
+    events: list[ClusterEvent]
 
 
 class DashboardTester:
@@ -80,6 +77,9 @@ class DashboardTester:
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self._actions: deque[TesterAction] = deque(maxlen=_ACTIONS_MAX)
+        self._events: deque[ClusterEvent] = deque(maxlen=_EVENTS_MAX)
+        # The nodes' names are known only once the cluster has started, so the first request creates the reader.
+        self._timeline: TimelineReader | None = None
         self._load: DashboardLoad | None = None
         self._load_lock = asyncio.Lock()
 
@@ -102,20 +102,26 @@ class DashboardTester:
     async def _get(self, call: ApiCall, query: ActivityParams) -> TesterState:
         cluster = self._cluster
         nodes = [NodeProcessState(name, cluster.state(name), str(cluster.sickness(name))) for name in cluster.names]
-        return TesterState(nodes, list(self._actions), self._load.progress(query.seconds) if self._load else None)
+        self._timeline = self._timeline or TimelineReader(cluster.directory, cluster.names)
+        for event in self._timeline.read():
+            self._events.append(event)
+            if event.kind == ACTION:
+                self._actions.append(TesterAction(event.time_s, event.text.partition(":")[0]))
+        load = self._load.progress(query.seconds) if self._load else None
+        return TesterState(nodes, list(self._actions), load, cluster.cuts, list(self._events))
 
     async def _order_node(self, call: ApiCall, body: NodeOrder) -> TesterAction:
         asked_s = time.time()
         try:
-            name = await asyncio.to_thread(self._send, body)
+            message = await asyncio.to_thread(self._send, body)
         except ConfigError as error:
             raise problem("field", str(error), field="node") from error
         except LocalClusterError as error:
             raise problem("outcome_unknown", str(error)) from error
-        return self._note(_LABELS[body.action].format(name), asked_s)
+        return TesterAction(asked_s, message)
 
     def _send(self, asked: NodeOrder) -> str:
-        """Send the command to the supervisor, block until it is done, and return the name of the affected node."""
+        """Send the command to the supervisor, block until it is done, and return what the supervisor says."""
         cluster, node, action = self._cluster, asked.node, asked.action
         match action:
             case "disk" | "cpu" | "link":
@@ -123,9 +129,13 @@ class DashboardTester:
                 order = ControlRequest(
                     "slow", node, replace(cluster.sickness(node), **{strength: getattr(USUAL, strength)})
                 )
+            case "cut-in":
+                order = ControlRequest("cut", node, one_way="in")
+            case "cut-out":
+                order = ControlRequest("cut", node, one_way="out")
             case _:
                 order = ControlRequest(action, node)
-        return send(cluster.directory, order).node
+        return send(cluster.directory, order).message
 
     async def _order_load(self, call: ApiCall, body: LoadOrder) -> TesterAction:
         async with self._load_lock:
@@ -133,9 +143,9 @@ class DashboardTester:
                 return TesterAction(time.time(), "the load runs already" if body.is_running else "no load runs")
             if self._load is not None and not body.is_running:
                 self._load.stop()
-                return self._note("load stopped", time.time())
+                return self._note("load stopped")
             self._load = await asyncio.to_thread(self._start_load)
-            return self._note("load started", time.time())
+            return self._note("load started")
 
     def _start_load(self) -> "DashboardLoad":
         # This import is deferred, so that `raftpay up` starts faster.
@@ -145,6 +155,6 @@ class DashboardTester:
             self._load.abandon()
         return DashboardLoad(self._cluster.addresses).start()
 
-    def _note(self, label: str, time_s: float) -> TesterAction:
-        self._actions.append(action := TesterAction(time_s, label))
-        return action
+    def _note(self, label: str) -> TesterAction:
+        record_action(self._cluster.directory, label)
+        return TesterAction(time.time(), label)

@@ -255,6 +255,11 @@ class BackgroundLoad(LoadGenerator):
         self._abandoned.cancel()
         self._thread.join()
 
+    @property
+    def has_ended(self) -> bool:
+        """Return whether all payers have ended, because every call was answered or because of an error."""
+        return self._ended.done()
+
     def check(self) -> None:
         """Raise the error that ended the load, if there is one."""
         if self._ended.done():

@@ -4,11 +4,13 @@ The field names of the Structs are part of the format of report.json: add new fi
 """
 
 import datetime
+import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 import raftpay
 from raftpay.lab.charts.timeline import (
@@ -26,9 +28,14 @@ from raftpay.lab.charts.timeline import (
 )
 from raftpay.lab.drills.load import Payers
 from raftpay.lab.drills.verification import DrillFinding, LedgerSize
+from raftpay.local.timeline import ACTION, ClusterEvent, event_order
 
 FORMAT_VERSION: Final = 1
+# A report has a failed finding with this claim if the ledger could not be read, so that nothing is known about it.
+NOT_CHECKED: Final = "the ledger could be checked"
 _BUCKETS_MAX: Final = 200
+# More labels than this would leave no room for the chart.
+_EVENT_MARKS_MAX: Final = 8
 
 
 class RecoveryTimes(Struct, frozen=True, kw_only=True):
@@ -143,6 +150,13 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     ledger: LedgerSize | None = None
     release: str = raftpay.__version__
     format_version: int = FORMAT_VERSION
+    # Only `raftpay local load` fills these two: the timeline, and the nodes that were down or behind at the end.
+    events: list[ClusterEvent] = []
+    unchecked: list[str] = []
+
+    @property
+    def is_checked(self) -> bool:
+        return all(finding.claim != NOT_CHECKED for finding in self.findings)
 
 
 @dataclass(slots=True)
@@ -174,6 +188,9 @@ class DrillLog:
     operator: str = ""
     host: str = ""
     ledger: LedgerSize | None = None
+    # Unlike the other moments, the times of these events come from the wall clock.
+    events: list[ClusterEvent] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
 
 
 # Maps each step of a recovery to the label of its row below the chart.
@@ -191,6 +208,8 @@ def conclude(drill_log: DrillLog) -> DrillReport:
     acks = sorted(drill_log.acks, key=lambda ack: ack.at_s)
     starts = [ack.at_s for ack in acks[:1]] + ([] if drill_log.struck_at is None else [drill_log.struck_at])
     zero = min(starts, default=0.0)
+    wall_zero = time.time() - time.monotonic() + zero
+    events = [replace(one, time_s=one.time_s - wall_zero) for one in sorted(drill_log.events, key=event_order)]
     acks = [Ack(ack.at_s - zero, ack.payments, ack.latency_s) for ack in acks]
     recovery, marks, bands = None, list[ChartMark](), list[Band]()
     if (struck_at := drill_log.struck_at) is not None:
@@ -208,14 +227,7 @@ def conclude(drill_log: DrillLog) -> DrillReport:
         InjectedFault(one.kind, one.node, TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
         for one in drill_log.strikes
     ]
-    bands += [
-        Band(kind, [one.lasted for one in strikes if one.kind == kind])
-        for kind in dict.fromkeys(one.kind for one in strikes)
-    ]
-    bands += [
-        Band(kind, [case.lasted for case in drill_log.cases if case.kind == kind])
-        for kind in dict.fromkeys(case.kind for case in drill_log.cases)
-    ]
+    bands += _fault_bands([*strikes, *drill_log.cases])
     end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
     return DrillReport(
         drill=drill_log.drill,
@@ -236,14 +248,29 @@ def conclude(drill_log: DrillLog) -> DrillReport:
         lost=drill_log.lost,
         lost_age_s=drill_log.lost_age_s,
         outage_s=_outage_s(acks, marks),
-        marks=marks,
+        marks=marks + _event_marks(events, end_s),
         bands=bands,
         payments=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
         target=drill_log.target,
         operator=drill_log.operator,
         host=drill_log.host,
         ledger=drill_log.ledger,
+        events=events,
+        unchecked=drill_log.unchecked,
     )
+
+
+def _event_marks(events: Sequence[ClusterEvent], end_s: float) -> list[ChartMark]:
+    """Return chart marks for the tester's latest actions, and for the elections too if there is room."""
+    shown = [event for event in events if 0 <= event.time_s <= end_s]
+    marks = [ChartMark(MarkKind.STARTED, one.time_s, one.text.partition(":")[0]) for one in shown if one.kind == ACTION]
+    elected = [ChartMark(MarkKind.ELECTED, one.time_s, f"{one.node} elected") for one in shown if one.kind == "elected"]
+    return marks + elected if len(marks + elected) <= _EVENT_MARKS_MAX else marks[-_EVENT_MARKS_MAX:]
+
+
+def _fault_bands(faults: Sequence[InjectedFault | GrayCase]) -> list[Band]:
+    kinds = dict.fromkeys(one.kind for one in faults)
+    return [Band(kind, [one.lasted for one in faults if one.kind == kind]) for kind in kinds]
 
 
 def _outage_s(acks: Sequence[Ack], marks: Sequence[ChartMark]) -> float:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from importlib.resources import files
+from itertools import zip_longest
 from math import ceil
 from string import Template
 from typing import Final
@@ -16,6 +17,7 @@ from raftpay.lab.drills.report import DrillReport, GrayCase, PaymentSums
 from raftpay.lab.drills.standards import answers, seconds
 from raftpay.lab.drills.system import CUTOFF, STRIKES
 from raftpay.lab.drills.verification import ALL_THERE
+from raftpay.local.timeline import EVENT_HEADS, event_cells
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",
@@ -27,6 +29,7 @@ _TITLES: Final = {
     "switch": "Drill: payments move to the standby cluster",
     "promote": "Drill: the primary cluster is lost",
     "system": "Drill: disasters strike the whole payment system",
+    "load": "Payments under faults by hand",
     "harmless": "Drill: harmless events cause no automatic recovery",
 }
 _PHASES: Final = (
@@ -49,15 +52,20 @@ def render_page(report: DrillReport) -> str:
         scope=escape(report.scope),
         facts=escape(facts),
         mood="good" if report.is_good else "bad",
-        verdict="PASSED" if report.is_good else "FAILED",
+        verdict="PASSED" if report.is_good else "FAILED" if report.is_checked else "NO VERDICT",
         figures="\n".join(_figures(report)),
         picture=_picture(report),
         tables="\n".join(_tables(report)),
-        footer=escape(
-            f"Measured by raftpay {report.release} in one run. RTO is the time without payments, "
-            "RPO the age of the oldest payment lost. Figures that correspond to a level of a standard are no proof of "
-            "compliance, which also covers sites, staff and procedures."
-        ),
+        footer=escape(f"Measured by raftpay {report.release} in one run. {_footnote(report)}"),
+    )
+
+
+def _footnote(report: DrillReport) -> str:
+    if report.drill == "load":
+        return 'In the timeline, "17 (t2)" is entry 17 of the log, written in term 2.'
+    return (
+        "RTO is the time without payments, RPO the age of the oldest payment lost. Figures that correspond to a level "
+        "of a standard are no proof of compliance, which also covers sites, staff and procedures."
     )
 
 
@@ -71,6 +79,12 @@ def subject(report: DrillReport) -> list[tuple[str, str]]:
         ("Ledger", "not measured" if size is None else f"{size.accounts:,} accounts, {size.transfers:,} transfers"),
         ("Operator", f"{report.operator}, on {report.host}" if report.operator else "not recorded"),
     ]
+
+
+def unchecked_nodes(report: DrillReport) -> list[tuple[str, str]]:
+    """Return a table row that names the nodes whose ledger was not checked, or no row if there are none."""
+    names = ", ".join(report.unchecked)
+    return [("Not checked", f"{names} (down, cut off or still catching up at the end)")] if names else []
 
 
 def phases(report: DrillReport) -> list[tuple[str, str, str]]:
@@ -125,7 +139,9 @@ def _figures(report: DrillReport) -> Iterator[str]:
     recovery = report.recovery
     yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
     yield _figure(lost_count(report), f"acknowledged payments {lost_words(report)}")
-    if recovery is None:
+    if report.drill == "load":
+        yield _figure(f"{sum(event.kind == 'elected' for event in report.events):,}", "leaders elected")
+    elif recovery is None:
         yield _figure(f"{len(report.strikes) + len(report.cases):,}", "faults under load")
     else:
         redundant_s = recovery.redundant_s
@@ -142,18 +158,22 @@ def _picture(report: DrillReport) -> str:
         p50s = Series(1.0, [ceil(ms or 0) for ms in report.p50_ms] or [0])
         title, below = "How long a payment took (p50), as clients saw it", "below: while a node was sick"
         return render(p50s, [], None, title=title, subtitle=below, bands=report.bands, unit="milliseconds")
+    below = "below: how long each fault lasted" if report.strikes else "below: the time until each step"
     return render(
         report.payments,
         report.marks,
         None,
         title="Payments per second, as clients saw them",
-        subtitle="below: how long each fault lasted" if report.strikes else "below: the time until each step",
+        subtitle="the timeline below has every event" if report.drill == "load" else below,
         bands=report.bands,
         since="the disaster" if report.marks and report.marks[0].at_s == 0 else "the first acknowledgement",
     )
 
 
 def _tables(report: DrillReport) -> Iterator[str]:
+    if report.drill == "load":
+        yield from (_checks(report), _timeline(report))
+        return
     yield _table("What was drilled", (), subject(report))
     if report.recovery is not None:
         yield _table("Time line", ("", "after", ""), phases(report), numbers=(1,))
@@ -174,10 +194,22 @@ def _tables(report: DrillReport) -> Iterator[str]:
     if report.cases:
         yield _table("Sick nodes", CASE_HEADS, map(case_row, report.cases), numbers=range(2, len(CASE_HEADS)))
         yield _table("Sicknesses", (), {case.kind: case.sickness for case in report.cases}.items())
-    rows = [(finding.claim, "yes" if finding.is_good else "NO", finding.found) for finding in report.findings]
-    yield _table("What was checked", ("", "holds", "found"), rows)
+    yield _checks(report)
     if report.is_good:
         yield _table("What standards ask", ("standard", "asks", "this drill"), list(answers(report)))
+
+
+def _checks(report: DrillReport) -> str:
+    rows = [(finding.claim, "yes" if finding.is_good else "NO", finding.found) for finding in report.findings]
+    rows += [(name, "", nodes) for name, nodes in unchecked_nodes(report)]
+    return _table("What was checked", ("", "holds", "found"), rows)
+
+
+def _timeline(report: DrillReport) -> str:
+    rows = [(f"{event.time_s:.3f} s", *event_cells(event)) for event in report.events]
+    kinds = [event.kind for event in report.events]
+    shown = _table("Timeline", ("after", *EVENT_HEADS), rows, numbers=(0, 2, 3, 4), row_classes=kinds)
+    return f'<section class="timeline">\n{shown}\n</section>'
 
 
 def _lost(report: DrillReport) -> str:
@@ -192,13 +224,21 @@ def _strikes(report: DrillReport) -> Iterator[Sequence[str]]:
         yield kind, f"{len(found):,}", seconds(max(found)), (KINDS | STRIKES)[kind]
 
 
-def _table(title: str, heads: Sequence[str], rows: Iterable[Sequence[str]], *, numbers: Sequence[int] = ()) -> str:
-    def line(cells: Sequence[str], tag: str) -> str:
+def _table(
+    title: str,
+    heads: Sequence[str],
+    rows: Iterable[Sequence[str]],
+    *,
+    numbers: Sequence[int] = (),
+    row_classes: Sequence[str] = (),
+) -> str:
+    def line(cells: Sequence[str], tag: str, row_class: str | None = None) -> str:
         made = (
             f"<{tag}{' class=number' if column in numbers else ''}>{escape(cell)}</{tag}>"
             for column, cell in enumerate(cells)
         )
-        return f"<tr>{''.join(made)}</tr>"
+        opening = f'<tr class="{escape(row_class)}">' if row_class else "<tr>"
+        return f"{opening}{''.join(made)}</tr>"
 
-    body = "\n".join(line(row, "td") for row in rows)
+    body = "\n".join(line(row, "td", row_class) for row, row_class in zip_longest(rows, row_classes))
     return f"<h2>{title}</h2>\n<table>\n{line(heads, 'th') if heads else ''}\n{body}\n</table>"

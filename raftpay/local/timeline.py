@@ -1,0 +1,165 @@
+"""Merges what the nodes of a local cluster have logged about Raft, and what a tester did to them, into one timeline.
+
+The timeline is read from the files in the cluster's directory. So it costs the nodes nothing, includes nodes that have
+been killed, and outlasts the cluster. raft/events.py writes the nodes' lines, and `record_action` the tester's.
+"""
+
+import contextlib
+import datetime
+import os
+import re
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from raftpay.local.files import create_owned
+
+ACTIONS_NAME: Final = "actions.jsonl"
+# One read takes at most this much from the end of each file, which is several thousand lines.
+READ_BYTES_MAX: Final = 1024 * 1024
+ACTION: Final = "action"
+# Each of these kinds of events may lead to the later ones.
+_CAUSES: Final = (ACTION, "pre_vote", "campaign", "steps_down", "vote", "elected")
+_EVENT_LINE: Final = re.compile(
+    r"(\S+) \w+ raft (.*) event=(\w+) term=(\d+) last_index=(\d+) last_term=(\d+) commit_index=(\d+)"
+)
+_ERROR_LINE: Final = re.compile(r"(\S+) (?:ERROR|CRITICAL) \S+ (.*?)(?: traceback=.*)?")
+_TIME: Final = re.compile(r'(?:\{"time": "|--- )?(\d{4}-\d\d-\d\d[T ][\d:.]+Z)')
+
+
+class ClusterEvent(Struct, frozen=True):
+    """One line of a local cluster's timeline. The term and the indexes are the node's own, just after the event.
+
+    time_s: seconds since the Unix epoch; in a report, since the first acknowledgement.
+    node: the node that logged it; "" for something that a tester did.
+    kind: `action` for something that a tester did, `error`, or one of Raft's events: `pre_vote`, `campaign`, `vote`,
+        `refusal`, `elected`, `follows`, `steps_down`, `peer_lost`, `peer_back`, `overwritten`, `catching_up` and
+        `caught_up`.
+    text: what happened, in words for people. They may change.
+    last_index, last_term: the last entry in the node's log, and the term in which a leader wrote it.
+    """
+
+    time_s: float
+    node: str
+    kind: str
+    text: str
+    term: int | None = None
+    last_index: int | None = None
+    last_term: int | None = None
+    commit_index: int | None = None
+
+
+# The titles of the cells that `event_cells` returns.
+EVENT_HEADS: Final = ("node", "term", "log ends at", "committed", "event")
+
+
+def event_cells(event: ClusterEvent) -> tuple[str, str, str, str, str]:
+    """Return an event as a row of a table, without its time."""
+    if event.term is None:
+        return event.node, "", "", "", event.text
+    end = f"{event.last_index:,} (t{event.last_term})"
+    return event.node, str(event.term), end, f"{event.commit_index:,}", event.text
+
+
+def event_order(event: ClusterEvent) -> tuple[float, int]:
+    """Return the key that sorts events by time, with a cause ahead of its effect in the same millisecond."""
+    return event.time_s, _CAUSES.index(event.kind) if event.kind in _CAUSES else len(_CAUSES)
+
+
+def log_path(directory: Path, name: str) -> Path:
+    return directory / f"{name}.log"
+
+
+def record_action(directory: Path, text: str) -> None:
+    """Add something that a tester did to the timeline. The text before a colon must be short enough for a chart."""
+    time_s = time.time_ns() // 1_000_000 / 1000  # Nodes log whole milliseconds too.
+    # A tester may have filled the disk or deleted the directory. The action must take place even then.
+    with contextlib.suppress(OSError), open(directory / ACTIONS_NAME, "ab", opener=create_owned) as file:
+        file.write(msgspec.json.encode(ClusterEvent(time_s, "", ACTION, text)) + b"\n")
+
+
+class _JsonLine(Struct):
+    """The fields that the timeline uses from a log line in the JSON format."""
+
+    time: str
+    level: str
+    message: str
+    event: str = ""
+    term: int | None = None
+    last_index: int | None = None
+    last_term: int | None = None
+    commit_index: int | None = None
+
+
+class TimelineReader:
+    """Follows the logs of the named nodes, and the tester's actions.
+
+    With `is_raw`, every line of a node's log becomes an event of the kind "line", whose text is the whole line.
+    """
+
+    def __init__(self, directory: Path, names: Iterable[str], *, is_raw: bool = False) -> None:
+        self._logs = {name: log_path(directory, name) for name in names}
+        self._actions, self._is_raw = directory / ACTIONS_NAME, is_raw
+        # For each file, the offset of the first line that has not been read yet.
+        self._offsets: dict[Path, int] = {}
+
+    def read(self) -> list[ClusterEvent]:
+        """Return the events since the last call, oldest first. The first call returns the most recent ones."""
+        events = []
+        for line in self._new_lines(self._actions):
+            # A full disk may have left half a line.
+            with contextlib.suppress(msgspec.DecodeError):
+                events.append(msgspec.json.decode(line, type=ClusterEvent))
+        for name, path in self._logs.items():
+            lines = self._new_lines(path)
+            events += _raw_events(name, lines) if self._is_raw else filter(None, (_parse(name, one) for one in lines))
+        return sorted(events, key=event_order)
+
+    def _new_lines(self, path: Path) -> list[str]:
+        try:
+            with path.open("rb") as file:
+                size, offset = file.seek(0, os.SEEK_END), self._offsets.get(path, 0)
+                # A file that has shrunk was emptied or replaced.
+                offset = offset if offset <= size else 0
+                start = file.seek(max(offset, size - READ_BYTES_MAX))
+                *lines, unfinished = file.read(size - start).split(b"\n")
+        except FileNotFoundError:
+            return []
+        self._offsets[path] = size - len(unfinished)
+        # After a jump to the end of a long file, the first line is incomplete.
+        return [line.decode(errors="replace") for line in lines[start > offset :]]
+
+
+def _seconds(text: str) -> float:
+    return datetime.datetime.fromisoformat(text).timestamp()
+
+
+def _parse(name: str, line: str) -> ClusterEvent | None:
+    """Return the event in a line of a node's log, or None. A log also has lines in no format, such as a traceback."""
+    with contextlib.suppress(ValueError, msgspec.DecodeError):
+        if line.startswith("{"):
+            one = msgspec.json.decode(line, type=_JsonLine)
+            if one.event and one.last_term is not None:
+                place = one.term, one.last_index, one.last_term, one.commit_index
+                return ClusterEvent(_seconds(one.time), name, one.event, one.message, *place)
+            if one.level in ("ERROR", "CRITICAL"):
+                return ClusterEvent(_seconds(one.time), name, "error", one.message)
+        elif found := _EVENT_LINE.fullmatch(line):
+            return ClusterEvent(_seconds(found[1]), name, found[3], found[2], *map(int, found.groups()[3:]))
+        elif found := _ERROR_LINE.fullmatch(line):
+            return ClusterEvent(_seconds(found[1]), name, "error", found[2])
+    return None
+
+
+def _raw_events(name: str, lines: list[str]) -> Iterator[ClusterEvent]:
+    """Yield an event for each line. A line without a later time of its own stays with the line before it."""
+    time_s = 0.0
+    for line in lines:
+        if found := _TIME.match(line):
+            with contextlib.suppress(ValueError):
+                time_s = max(time_s, _seconds(found[1]))
+        yield ClusterEvent(time_s, name, "line", line)
