@@ -15,9 +15,9 @@ from raftpay import former_paths
 # isort: off
 if TYPE_CHECKING:
     from raftpay.client import AsyncClient, Client, NodeStatus, Outcome, Outcomes, StateDigest, TrialBalance, new_id
-    from raftpay.client import TransactionOutcome, TransactionOutcomes
+    from raftpay.client import TransactionOutcome, TransactionOutcomes, from_json, to_datetime, to_json, to_nanoseconds
     from raftpay.errors import (
-        BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Rejected,
+        BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Refused, Rejected,
     )
     from raftpay.ledger import (
         Account, AccountBalances, AccountFlag, AccountQuery, AccountRecord, AccountsQuery, BalanceRecord, Change,
@@ -36,19 +36,20 @@ __all__ = [
     "AsyncClient", "BalanceRecord", "BalanceSheet", "BalancesQuery", "BooksRestored", "Change", "ChangePage", "Client",
     "ClientError", "Condition", "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "CursorLost",
     "GroupTotals", "HoldsQuery", "LedgerClock", "Loss", "MovedLeg", "NodeStatus", "NotCommitted", "OperatorAction",
-    "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "PeriodLock", "RaftpayError", "Rejected",
-    "ResultClass", "StateDigest", "Transaction", "TransactionOutcome", "TransactionOutcomes", "TransactionRecord",
-    "Transfer", "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "ValueQuery", "__version__",
-    "new_id", "to_decimal", "to_minor",
+    "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "PeriodLock", "RaftpayError", "Refused",
+    "Rejected", "ResultClass", "StateDigest", "Transaction", "TransactionOutcome", "TransactionOutcomes",
+    "TransactionRecord", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "ValueQuery",
+    "__version__", "from_json", "new_id", "to_datetime", "to_decimal", "to_json", "to_minor", "to_nanoseconds",
 ]
 
 _MODULES: Final = {
     "raftpay.client": {
         "AsyncClient", "Client", "NodeStatus", "Outcome", "Outcomes", "StateDigest", "TransactionOutcome",
-        "TransactionOutcomes", "TrialBalance", "new_id",
+        "TransactionOutcomes", "TrialBalance", "from_json", "new_id", "to_datetime", "to_json", "to_nanoseconds",
     },
     "raftpay.errors": {
-        "BooksRestored", "ClientError", "CursorLost", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Rejected",
+        "BooksRestored", "ClientError", "CursorLost", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Refused",
+        "Rejected",
     },
     "raftpay.money.decimals": {"to_decimal", "to_minor"},
     "raftpay.money": {"AmountError"},

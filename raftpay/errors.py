@@ -24,6 +24,8 @@ RaftpayError
 │   ├── ClockError           the nodes' clocks are too unreliable to timestamp a write
 │   └── EngineStoppedError   the engine met a fatal error
 │       └── EntryFailedError  applying a committed entry raised an exception
+├── Refused                  the ledger refused an event, and `raise_for_refusal` was called
+├── WebhookError             a webhook request is not genuine, or cannot be read
 └── ClientError              what a caller of the client library sees
     ├── NotCommitted         no attempt of this client took effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
@@ -31,6 +33,8 @@ RaftpayError
         ├── BooksRestored    the ledger was restored since this client began: payments may be missing
         └── CursorLost       a cursor from before a restore, or from another ledger
 """
+
+from typing import Any
 
 
 class RaftpayError(Exception):
@@ -160,6 +164,24 @@ class EntryFailedError(EngineStoppedError):
         )
 
 
+class Refused(RaftpayError):
+    """The ledger has refused an event. Only `raise_for_refusal` raises this.
+
+    It is no ClientError, because it is the ledger's answer: a loop that retries on ClientError must not retry this.
+
+    outcome: the Outcome of the refused event.
+    position: its place in the list that was sent, or 0.
+    """
+
+    def __init__(self, message: str, outcome: Any = None, position: int = 0) -> None:  # Any: Outcome is a layer above.
+        super().__init__(message)
+        self.outcome, self.position = outcome, position
+
+
+class WebhookError(RaftpayError):
+    """A webhook request has no valid signature, is too old, or cannot be read. Answer it with the status 400."""
+
+
 class ClientError(RaftpayError):
     """Base of the errors that a client's calls raise. The subclass says whether the request took effect.
 
@@ -186,7 +208,14 @@ class OutcomeUnknown(ClientError):
 
     Only the ledger's answer to such a retry tells the outcome. A lookup that finds nothing proves nothing, because the
     request may be waiting in the log of a node that is down.
+
+    rejection: None if sending it again can bring an outcome. Otherwise this call was rejected, and the next will be
+        too, until you correct what this Rejected names. Only an earlier attempt may have taken effect.
     """
+
+    def __init__(self, *args: object, rejection: "Rejected | None" = None) -> None:
+        super().__init__(*args)
+        self.rejection = rejection
 
 
 class Rejected(ClientError):
@@ -216,7 +245,7 @@ class BooksRestored(Rejected):
     """The ledger was restored from a backup since this client first used it, so this client's writes are refused.
 
     The restore may have lost acknowledged payments, and resending a lost one would execute it a second time. Find out
-    what is missing, then continue with a new client. If this error is the `__cause__` of an OutcomeUnknown, retrying
+    what is missing, then continue with a new client. If this error is the `rejection` of an OutcomeUnknown, retrying
     will not reveal the outcome.
     """
 

@@ -19,11 +19,12 @@ PACKAGES = {"raftpay": ROOT / "raftpay", "raftpay_cli": ROOT / "cli" / "raftpay_
 # The packages and top-level modules of each layer, lowest first. "raftpay" is the package's own __init__.py.
 LAYERS = [
     "errors log addresses zstd times lease_clock atomic_file indicators former_paths native",
+    "environment",
     "ledger storage wire config",
     "money history protocol",
     "raft client",
     "app",
-    "health replica payments",
+    "health replica payments webhooks",
     "backup",
     "failover",
     "server",
@@ -31,7 +32,7 @@ LAYERS = [
     "analytics",
     "admin gateway relay raftpay",
     "local",
-    "lab",
+    "lab testing",
     "raftpay_cli pytest_plugin",
 ]
 LAYER_OF = {package: number for number, packages in enumerate(LAYERS) for package in packages.split()}

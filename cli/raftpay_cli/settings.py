@@ -3,12 +3,14 @@
 To keep startup fast, the configuration reader and the client are imported only when a command needs them.
 """
 
-import os
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftpay.addresses import split_address
+from raftpay.environment import CONFIG_NAME as CONFIG_NAME
+from raftpay.environment import DATA_DEFAULT as DATA_DEFAULT
+from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
 from raftpay.errors import ConfigError
 from raftpay_cli.exits import Done, ExitCode
 
@@ -18,13 +20,6 @@ if TYPE_CHECKING:
 
 DEADLINE_DEFAULT_S: Final = 10.0
 DEADLINE_MAX_S: Final = 86_400.0
-DATA_DEFAULT: Final = "raftpay-data"
-CONFIG_NAME: Final = "cluster.toml"
-
-
-def _path_of_environment(name: str) -> Path | None:
-    value = os.environ.get(name)
-    return Path(value) if value else None
 
 
 @dataclass(slots=True)
@@ -32,11 +27,11 @@ class CliSettings:
     """The global options of one command line, and a record of what the command has changed."""
 
     # The path of the cluster file, from --config or RAFTPAY_CONFIG, or None.
-    config: Path | None = field(default_factory=lambda: _path_of_environment("RAFTPAY_CONFIG"))
+    config: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CONFIG"))
     # The addresses given with --address, which take precedence over those in a cluster.toml.
     given_addresses: tuple[str, ...] = ()
     # The path from --certificate or RAFTPAY_CERTIFICATE, or None. It overrides the certificate in the cluster file.
-    given_certificate: Path | None = field(default_factory=lambda: _path_of_environment("RAFTPAY_CERTIFICATE"))
+    given_certificate: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CERTIFICATE"))
     # How long one request to the cluster may take.
     deadline_s: float = DEADLINE_DEFAULT_S
     is_json: bool = False
@@ -56,16 +51,7 @@ class CliSettings:
 
     def config_path(self) -> Path:
         """Return the cluster file's path: the given one, or the first default that exists. Raises ConfigError."""
-        if self.config is not None:
-            return self.config
-        candidates = [Path(CONFIG_NAME), Path(DATA_DEFAULT, CONFIG_NAME)]
-        for path in candidates:
-            if path.is_file():
-                return path
-        raise ConfigError(
-            f"no cluster is given, and neither {candidates[0]} nor {candidates[1]} exists in {os.getcwd()}: "
-            "use --config PATH or --address HOST:PORT, or start a local cluster with `raftpay up`"
-        )
+        return self.config or default_config_path("use --config PATH or --address HOST:PORT")
 
     def directory(self, data: Path | None) -> Path:
         """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data."""
@@ -91,10 +77,7 @@ class CliSettings:
         """Return the certificate with which to authenticate to the nodes, or None for a cluster without TLS."""
         if self.given_certificate is not None or self.given_addresses:
             return self.given_certificate
-        default = self.cluster().certificate
-        if default is not None and os.environ.get("RAFTPAY_CERTIFICATE") == "":
-            raise ConfigError(f"RAFTPAY_CERTIFICATE is empty. Set it, or unset it to act as {default.name}")
-        return default
+        return check_default_certificate(self.cluster().certificate)
 
     def addresses(self) -> list[str]:
         """Return the "host:port" addresses of the current members, or the configured addresses if no node answers.

@@ -5,8 +5,10 @@ says whether the request may have taken effect.
 """
 
 from raftpay.client.async_client import AsyncClient
+from raftpay.client.datetimes import to_datetime, to_nanoseconds
 from raftpay.client.ids import new_id
 from raftpay.client.outcomes import Outcome, Outcomes
+from raftpay.client.request_json import from_json, to_json
 from raftpay.client.sync_client import Client
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected

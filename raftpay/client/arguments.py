@@ -6,8 +6,11 @@ and returns that as a result.
 """
 
 import re
+import warnings
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
 from functools import reduce
 from operator import attrgetter, countOf, or_
 from typing import Any, Final, Generic, TypeVar
@@ -116,7 +119,7 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
             packed = command_codec.pack_transfers(events)
         except _UNENCODABLE:
             packed = None
-        if packed and not packed[1] & (_TIED | CONTINUING):
+        if packed and not packed[1] & (_TIED | CONTINUING) and type(events[0].flags) is not AccountFlag:
             return [EventBatch(packed[0], 1, False)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
@@ -200,6 +203,8 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
         for index, event in enumerate(events):
             check_fields(event, f"{kind.name}[{first + index}].")
         raise
+    if all_flags and kind.struct is Transfer:
+        _warn_of_account_flags(events)
     is_import = all_flags & kind.imported
     more = successors_max(events) if all_flags & CONTINUING and kind.struct is Transfer else 0
     return body, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED), more
@@ -223,6 +228,8 @@ def check_value(value: object, expected: Any, where: str) -> None:
         for index, item in enumerate(value):
             if isinstance(item, Struct):
                 check_fields(item, f"{where}[{index}].")
+    if isinstance(value, dict) and where.endswith("metadata"):
+        _check_pairs(value, expected, where)
     try:
         encoded = _ENCODER.encode(value)
         msgspec.msgpack.decode(encoded, type=expected)
@@ -235,7 +242,32 @@ def check_value(value: object, expected: Any, where: str) -> None:
         place = _PLACE.search(text)
         path = place["path"] if place else ""
         found = len(value) if " of length " in text and isinstance(value, Sized) else type(value).__name__
-        raise invalid(where + path, f"{_FOUND.sub('', _PLACE.sub('', text))}, found {found}") from error
+        complaint = f"{_FOUND.sub('', _PLACE.sub('', text))}, found {found}{_advice(value, where)}"
+        raise invalid(where + path, complaint) from error
+
+
+def _check_pairs(pairs: dict[object, object], expected: Any, where: str) -> None:
+    """Raise Rejected for the first pair of metadata that has a wrong type, because msgspec's error names no key."""
+    for key, value in pairs.items():
+        try:
+            msgspec.msgpack.decode(_ENCODER.encode({key: value}), type=expected)
+        except (msgspec.ValidationError, TypeError) as error:
+            wrong = f"{type(value).__name__} as the value of {key!r}" if isinstance(key, str) else f"the key {key!r}"
+            raise invalid(where, f"found {wrong}, expected a string: use str()") from error
+        except _UNENCODABLE:
+            return  # The check of the whole value reports this.
+
+
+def _advice(value: object, where: str) -> str:
+    if isinstance(value, Decimal | float) and where.endswith(("amount", "limit", "balance_min", "balance_max")):
+        return "" if where.endswith("query.limit") else ". Amounts are minor units: convert a Decimal with to_minor()"
+    return ". Convert it with to_nanoseconds()" if isinstance(value, datetime) and where.endswith("timestamp") else ""
+
+
+def _warn_of_account_flags(transfers: Sequence[Transfer]) -> None:
+    """Warn if a transfer has an AccountFlag, whose bit means something else there, such as a hold without expiry."""
+    if AccountFlag in map(type, map(_flags_of, transfers)):
+        warnings.warn("a Transfer has an AccountFlag, which means something else there: use TransferFlag", stacklevel=2)
 
 
 def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:

@@ -8,6 +8,7 @@ a file, for `raftpay tail` and the relay.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from copy import copy
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +52,7 @@ def without_internal(changes: Iterable[Change]) -> list[Change]:
     return kept
 
 
-def changes_of(fetch: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[Change]:
+def changes_of(fetch: Callable[..., ChangePage], after: str | datetime, *, follow: bool) -> Iterator[Change]:
     while True:
         page = fetch(after, wait_s=_FOLLOW_S if follow else 0.0)
         yield from page.items
@@ -61,7 +62,7 @@ def changes_of(fetch: Callable[..., ChangePage], after: str, *, follow: bool) ->
 
 
 async def async_changes_of(
-    fetch: Callable[..., Awaitable[ChangePage]], after: str, *, follow: bool
+    fetch: Callable[..., Awaitable[ChangePage]], after: str | datetime, *, follow: bool
 ) -> AsyncIterator[Change]:
     while True:
         page = await fetch(after, wait_s=_FOLLOW_S if follow else 0.0)

@@ -412,7 +412,7 @@ class ConnectionPool:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 connection = self._open.get(address)
                 if connection is None or not connection.is_open:
-                    connection = await dial(lambda: Connection(address, self._timeouts), address, tls=tls)
+                    connection = await self._open_connection(address, tls)
                     if tls is not None and tls.token:
                         await connection.log_in(tls.token)
                 await self._greet(connection)
@@ -424,6 +424,9 @@ class ConnectionPool:
             return error
         self._open[address] = connection
         return connection
+
+    async def _open_connection(self, address: str, tls: OutgoingTls | None) -> Connection:
+        return await dial(lambda: Connection(address, self._timeouts), address, tls=tls)
 
     async def _greet(self, connection: Connection) -> None:
         """Do the handshake. Every node must know the client's lineage, even a standby, because it may take over

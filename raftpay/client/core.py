@@ -37,6 +37,7 @@ from raftpay.client.live_ledger import KnownLedger
 from raftpay.client.read_routing import DEADLINE_S_MIN, NodeDiscovery
 from raftpay.client.routing import RetryState, Router
 from raftpay.client.transactions import TransactionCreation
+from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.protocol import (
     LookupRequest,
@@ -157,8 +158,21 @@ SILENCE_S_MAX: Final = 3.0
 CLOSED: Final = "this client is closed: make a new one"
 
 
+def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:  # Any: the arguments of a client.
+    """Return the options with the addresses and the certificate that the command line would use."""
+    from raftpay.config import load  # noqa: PLC0415 - most programs need no TOML reader
+
+    config = load(path_in_variable("RAFTPAY_CONFIG") or default_config_path("set RAFTPAY_CONFIG to a cluster file"))
+    given = options.get("certificate") or path_in_variable("RAFTPAY_CERTIFICATE")
+    certificate = given or check_default_certificate(config.certificate)
+    return {**options, "addresses": config.client_addresses, "certificate": certificate}
+
+
 class ClientCore:
     """The base class of AsyncClient, which holds its settings and session, and sends its requests."""
+
+    # This makes a session's connections. The in-memory client replaces it.
+    _make_pool: Callable[..., ConnectionPool] = ConnectionPool
 
     def __init__(
         self,
@@ -196,6 +210,15 @@ class ClientCore:
         self._session: ClientSession | None = None
         self._is_closed = False
 
+    @classmethod
+    def from_env(cls, **options: Any) -> Self:  # Any: the other arguments of the constructor.
+        """Return a client of the cluster that the command line would use. Raises ConfigError if there is none.
+
+        The cluster file is $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml. With TLS, the client acts as
+        the certificate or token file in $RAFTPAY_CERTIFICATE, or else as the cluster file's own certificate.
+        """
+        return cls(**arguments_from_env(options))
+
     async def __aenter__(self) -> Self:
         self._open_session()
         return self
@@ -231,7 +254,7 @@ class ClientCore:
         self._session = ClientSession(
             self,
             self._router,
-            partial(ConnectionPool, secure=self._secure, known=self.known, given=self._addresses),
+            partial(self._make_pool, secure=self._secure, known=self.known, given=self._addresses),
             silence_s_max=self._silence_s_max,
             zone=self._zone,
             creations=(self.account_creation, self.transfer_creation, self.transaction_creation),

@@ -108,6 +108,7 @@ class EventCreation(Generic[Event, ResultKind]):
         raise OutcomeUnknown(
             error.args[0],
             f"This call had no effect, but an earlier attempt may have happened, or may still. {advice}",
+            rejection=error if isinstance(error, Rejected) else None,
         ) from error
 
     async def _send_in_parts(
@@ -134,6 +135,7 @@ class EventCreation(Generic[Event, ResultKind]):
             raise OutcomeUnknown(
                 f"the first {done} events have their results, the {batch.count} after them do not: {error.args[0]}",
                 "Send the same list again, with the same ids: what took effect gives `exists`",
+                rejection=error if isinstance(error, Rejected) else None,
             ) from error
         finally:
             if ahead is not None:

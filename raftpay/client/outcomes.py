@@ -4,10 +4,11 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from typing import Final, Generic, TypeVar, overload
+from typing import Final, Generic, Self, TypeVar, overload
 
 from msgspec import Struct
 
+from raftpay.errors import Refused
 from raftpay.ledger import (
     AccessResult,
     CreateAccountResult,
@@ -41,6 +42,16 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
 
     def __bool__(self) -> bool:
         return self.result.is_ok
+
+    def raise_for_refusal(self) -> Self:
+        """Raise Refused, which says why and what to do, if the ledger refused the event. Otherwise return this."""
+        if not self.result.is_ok:
+            raise Refused(self._describe(), self)
+        return self
+
+    def _describe(self) -> str:
+        first = "" if self.reason is None else f", at first {self.reason.wire_name}"
+        return f"{self.result.wire_name}{first}. {self.result.sentence}"
 
 
 class ResultTable(Generic[ResultKind]):
@@ -99,6 +110,13 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
                     start + offset,
                     Outcome(members[numbers[offset]], timestamp + offset, self._reasons.get(start + offset)),
                 )
+
+    def raise_for_refusal(self) -> Self:
+        """Raise Refused for the first refused event, or for the one that broke its chain. Others may be in effect."""
+        if not self.are_ok:
+            position, outcome = min(self.refused(), key=lambda one: one[1].result.name == "LINKED_EVENT_FAILED")
+            raise Refused(f"event {position}: {outcome._describe()}", outcome, position)
+        return self
 
     def __bool__(self) -> bool:
         return self.are_ok and bool(self.numbers)

@@ -1,6 +1,7 @@
 """The methods of AsyncClient that read the ledger, and the iterators that follow a paged query's cursors."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from datetime import datetime
 from functools import partial
 from typing import TypeVar, Unpack
 
@@ -13,6 +14,7 @@ from raftpay.client.arguments import (
 )
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
 from raftpay.client.core import ClientCore, How
+from raftpay.client.datetimes import in_nanoseconds, time_bound
 from raftpay.errors import Rejected
 from raftpay.ledger import (
     AccountQuery,
@@ -91,22 +93,23 @@ class ReadMethods(ClientCore):
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
-        return await self._ask(Operations.account_transfers, rows.HistoryRequest(query), **how)
+        return await self._ask(Operations.account_transfers, rows.HistoryRequest(in_nanoseconds(query)), **how)
 
     async def account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Page[BalanceRecord]:
         """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
-        return await self._ask(Operations.account_balances, rows.HistoryRequest(query), **how)
+        return await self._ask(Operations.account_balances, rows.HistoryRequest(in_nanoseconds(query)), **how)
 
-    async def balance_at(self, account_id: str, time: int, **how: Unpack[How]) -> BalanceRecord | None:
-        """Return the balances of an account at a time (nanoseconds since the epoch), or None if it did not exist."""
-        return await self._ask(Operations.balance_at, rows.BalanceAt(account_id, time), **how)
+    async def balance_at(self, account_id: str, time: int | datetime, **how: Unpack[How]) -> BalanceRecord | None:
+        """Return the balances of an account at a time (a datetime, or nanoseconds), or None if it did not exist."""
+        request = rows.BalanceAt(account_id, time_bound(time, "time", is_end=True))
+        return await self._ask(Operations.balance_at, request, **how)
 
     async def query_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of the transfers that match the query.
 
         A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
         """
-        return await self._ask(Operations.query_transfers, rows.TransfersRequest(query), **how)
+        return await self._ask(Operations.query_transfers, rows.TransfersRequest(in_nanoseconds(query)), **how)
 
     async def open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of the open holds, at most 256. `iter_open_holds` returns them all."""
@@ -138,7 +141,7 @@ class ReadMethods(ClientCore):
 
     def changes(
         self,
-        after: str = "start",
+        after: str | datetime = "start",
         *,
         follow: bool = True,
         limit: int = PAGE_EVENTS,
@@ -149,7 +152,7 @@ class ReadMethods(ClientCore):
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
 
         after: the `cursor` of the last event that you have handled; "start"; "end" (as of the first iteration); or
-            f"@{time_ns}", to begin with the first event of that time or later.
+            a datetime or f"@{time_ns}", to begin with the first event of that time or later.
         follow: pass False to stop at the end. limit: events per request.
         internal: pass False to leave out raftpay's own events (`Change.is_internal`).
         rewinds: pass True if you never act on an event beyond `after`, or skip repeats by their cursor and watch
@@ -163,7 +166,7 @@ class ReadMethods(ClientCore):
 
     async def changes_page(
         self,
-        after: str = "start",
+        after: str | datetime = "start",
         *,
         wait_s: float = 0.0,
         limit: int = PAGE_EVENTS,
@@ -175,6 +178,8 @@ class ReadMethods(ClientCore):
 
         wait_s: if there are none yet, wait up to this long for one, in addition to the deadline.
         """
+        if isinstance(after, datetime):
+            after = f"@{time_bound(after, 'after', is_end=False)}"
         # A long poll may read slightly stale data, because it waits for newer events anyway.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))

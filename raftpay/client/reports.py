@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raftpay import protocol as rows
 from raftpay.client.arguments import invalid
 from raftpay.client.core import ClientCore, How
+from raftpay.client.datetimes import in_nanoseconds
 from raftpay.errors import Rejected
 from raftpay.ledger import BalanceSheet, BalancesQuery, Page, PeriodLock, TransferRecord, ValueQuery
 from raftpay.ledger.reports import GroupTotals, SumPart
@@ -34,6 +35,7 @@ class BalanceAggregator:
     def __init__(self, query: BalancesQuery) -> None:
         if not isinstance(query, BalancesQuery):
             raise invalid("query", f"found {type(query).__name__}, expected a BalancesQuery")
+        query = in_nanoseconds(query)
         # The request that the caller must send to get the next part.
         self.request = BalancesRequest(query)
         if query.cursor:

@@ -101,6 +101,8 @@ class Router:
         # A random starting point spreads the first leader guesses and the local reads of many clients over the nodes.
         self._turn = rng.randrange(len(self._addresses))
         self.rng: Final = rng
+        # The in-memory client turns this off, so that a failure which a test injects reaches the caller at once.
+        self.retries = True
         # The responsive nodes in the client's zone, which are tried first for requests that any node may answer.
         self.near: set[str] = set()
         # The node that last replied as leader or was named as leader, or None once that has proved wrong.
@@ -115,7 +117,7 @@ class Router:
     def fresh_copy(self) -> "Router":
         """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
         router = Router(self._given, random.Random())
-        router._addresses = list(self._addresses)
+        router._addresses, router.retries = list(self._addresses), self.retries
         return router
 
     def follow(self, clusters: KnownClusters) -> None:
@@ -225,6 +227,10 @@ class RetryState:
     # The most recent failure, which is quoted in the final error message.
     _problem = ""
     _skip_reason = ""
+    # The address and the words of the last node that refused. They say more than another node's closed port.
+    _refusal = "", ""
+    # The addresses at which the last attempt found no node.
+    _unreachable: frozenset[str] = frozenset()
 
     def __init__(
         self, method: str, kind: RetryKind, router: Router, *, wants_leader: bool, pinned: str | None = None
@@ -235,6 +241,7 @@ class RetryState:
         self.router: Final = router
         self._wants_leader = wants_leader
         self._pinned = pinned
+        self._is_tried_once = pinned is not None or not router.retries
         # The address of the current or the next attempt.
         self.address: str = pinned or (wants_leader and router.leader) or self._any_address()
         # Whether an attempt has been sent and is waiting for its response.
@@ -278,8 +285,9 @@ class RetryState:
     def unreachable(self, why: str) -> Decision:
         """Record that the node could not be reached, so nothing was sent, and decide what to do next."""
         self._problem = f"{self.address}: {why}"
+        self._unreachable |= {self.address}
         self.router.failed(self.address)
-        if self._pinned is not None:
+        if self._is_tried_once:
             return self._give_up()
         return self._elsewhere()
 
@@ -295,7 +303,7 @@ class RetryState:
         self._is_uncertain = True
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
-        if self._pinned is not None or self._kind is RetryKind.NOT_IDEMPOTENT:
+        if self._is_tried_once or self._kind is RetryKind.NOT_IDEMPOTENT:
             return self._give_up()
         return self._elsewhere()
 
@@ -306,6 +314,9 @@ class RetryState:
         self._is_uncertain = self._is_uncertain or is_uncertain
         self._was_refused = not is_uncertain
         message = _reword_for_attempt(error.message)
+        self._unreachable -= {self.address}
+        if error.code != "not_leader" or self._refusal[0] in ("", self.address, *self._unreachable):
+            self._refusal = self.address, f"{error.code}: {message}"
         if error.code != "not_leader" or not self._problem:
             # Keep an earlier error in preference to "not_leader", because the leader's own error says more.
             self._problem = f"{self.address}: {error.code}: {message}"
@@ -319,17 +330,17 @@ class RetryState:
         if then is _NextStep.NEVER:
             text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
             self.is_rejected = not is_restored
-            if self.may_have_happened:
-                unknown = OutcomeUnknown(
-                    text, f"An earlier attempt got no answer and may have happened. {RESTORED_ADVICE}"
-                )
-                return GiveUp(unknown) if is_restored else self._give_up()
-            return GiveUp(
+            rejection = (
                 BooksRestored(text, RESTORED_ADVICE)
                 if is_restored
                 else self._rejection(text, with_reason_and_field(error))
             )
-        if self._pinned is not None or (is_uncertain and self._kind is RetryKind.NOT_IDEMPOTENT):
+            if not self.may_have_happened:
+                return GiveUp(rejection)
+            earlier = f"An earlier attempt got no answer and may have happened. {RESTORED_ADVICE}"
+            words = (text, earlier) if is_restored else self._give_up().error.args
+            return GiveUp(OutcomeUnknown(*words, rejection=rejection))
+        if self._is_tried_once or (is_uncertain and self._kind is RetryKind.NOT_IDEMPOTENT):
             return self._give_up()
         if then is _NextStep.SAME_AGAIN:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
@@ -371,9 +382,20 @@ class RetryState:
         """Return the error for a caller whose client was closed."""
         return self._give_up("the client was closed").error
 
+    def _telling_cause(self) -> str:
+        """Return what the last problem does not show: that most nodes are gone, and what a living node has said."""
+        address, words = self._refusal
+        if not address or address in self._unreachable:
+            return ""
+        gone, known = len(self._unreachable), len(self.router.others(""))
+        causes = [f"{gone} of {known} nodes cannot be reached, so a majority may be down"] if 2 * gone > known else []
+        if not self._problem.startswith(f"{address}: "):
+            causes.append(f"{address} answered {words}")
+        return "; ".join(causes)
+
     def _give_up(self, reason: str = "") -> GiveUp:
         attempts = f"sent {self._attempts} time{'s' if self._attempts != 1 else ''}" if self._attempts else "never sent"
-        parts = (reason, self._problem and f"last from {self._problem}", self._skip_reason)
+        parts = (reason, self._telling_cause(), self._problem and f"last from {self._problem}", self._skip_reason)
         text = "; ".join(part for part in parts if part)
         found = f"{self.method}: {text or 'stopped'} ({attempts})"
         if self._kind is RetryKind.QUERY:

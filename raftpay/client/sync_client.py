@@ -7,6 +7,7 @@ calls from several tasks do. All routing and retry decisions are made by the Asy
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from datetime import datetime
 from functools import partial, update_wrapper
 from pathlib import Path
 from types import TracebackType
@@ -15,6 +16,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, ca
 from raftpay.client.arguments import Event, check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
+from raftpay.client.core import arguments_from_env
 from raftpay.client.creation import EventCreation
 from raftpay.client.outcomes import Outcome, Outcomes, ResultKind
 from raftpay.client.reads import items_of
@@ -77,6 +79,24 @@ def _transacting(
     return call
 
 
+def _transferring(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate["Client", P], T]:
+    """Wrap an AsyncClient method that makes one transfer, whose id is its first argument, as a blocking method."""
+
+    def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
+        return client._create(
+            client._client.transfer_creation,
+            [Transfer(cast(str, args[0] if args else options.get("id")), "", "", None)],
+            lambda inner: method(inner, *args, **options),
+            cast(float | None, options.get("deadline_s")),
+            sent_before=bool(options.get("sent_before")),
+        )
+
+    update_wrapper(call, method)
+    return call
+
+
 class Client:
     """A blocking client of a raftpay cluster. It has the arguments, methods and errors of AsyncClient.
 
@@ -111,6 +131,11 @@ class Client:
         self._runners: Final[dict[int, LoopRunner]] = {}
         self._is_closed = False
         weakref.finalize(self, _close_own, self._runners).atexit = False
+
+    @classmethod
+    def from_env(cls, **options: Any) -> Self:  # Any: the other arguments of the constructor.
+        """Return a client of the cluster that the command line would use, as `AsyncClient.from_env` does."""
+        return cls(**arguments_from_env(options))
 
     def __enter__(self) -> Self:
         return self
@@ -162,6 +187,21 @@ class Client:
     ) -> Outcome[CreateTransferResult]:
         """Make one transfer. Concurrent calls from many threads share requests."""
         return self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before)[0]
+
+    hold = _transferring(AsyncClient.hold)
+    capture = _transferring(AsyncClient.capture)
+    void = _transferring(AsyncClient.void)
+    refund = _transferring(AsyncClient.refund)
+
+    def create(
+        self, request: Account | Transfer | Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcome[CreateAccountResult | CreateTransferResult]:
+        """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
+        if isinstance(request, Account):
+            return self.create_account(request, deadline_s=deadline_s, sent_before=sent_before)
+        if isinstance(request, Transaction):
+            return self.create_transaction(request, deadline_s=deadline_s, sent_before=sent_before)
+        return self.create_transfer(request, deadline_s=deadline_s, sent_before=sent_before)
 
     def create_transactions(
         self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
@@ -216,7 +256,7 @@ class Client:
 
     def changes(
         self,
-        after: str = "start",
+        after: str | datetime = "start",
         *,
         follow: bool = True,
         limit: int = PAGE_EVENTS,

@@ -65,6 +65,10 @@ class TransactionOutcome(Outcome[CreateTransferResult], frozen=True, gc=False):
     leg: int | None = None
     condition: int | None = None
 
+    def _describe(self) -> str:
+        places = {"leg": self.leg, "condition": self.condition}
+        return "".join(f"{name} {at}: " for name, at in places.items() if at is not None) + super()._describe()
+
 
 class TransactionOutcomes(Outcomes[CreateTransferResult]):
     """A sequence of one TransactionOutcome per transaction sent, in order."""

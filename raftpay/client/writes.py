@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from datetime import date
 from functools import partial
-from typing import cast
+from typing import Unpack, cast
 
 from raftpay import protocol as rows
 from raftpay.client.arguments import (
@@ -25,6 +25,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.results import SettingResult
 from raftpay.ledger.row import FORCED, POST, VOID
+from raftpay.ledger.types import TransferDetails
 from raftpay.protocol import Operations
 
 
@@ -50,7 +51,8 @@ class WriteMethods(ClientCore):
         within one request.
 
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
-            is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
+            is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected, and its `rejection`
+            tells the two apart.
         """
         return await self.transfer_creation.create(transfers, deadline_s, sent_before=sent_before)
 
@@ -65,6 +67,74 @@ class WriteMethods(ClientCore):
     ) -> Outcome[CreateTransferResult]:
         """Make one transfer. Concurrent calls from many tasks share requests."""
         return (await self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before))[0]
+
+    async def hold(
+        self,
+        id: str,
+        debit_account: str,
+        credit_account: str,
+        amount: int,
+        *,
+        timeout_s: int,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        **details: Unpack[TransferDetails],
+    ) -> Outcome[CreateTransferResult]:
+        """Reserve an amount until it is captured or voided. It expires after `timeout_s` seconds, or never for 0."""
+        transfer = Transfer.hold(id, debit_account, credit_account, amount, timeout_s=timeout_s, **details)
+        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def capture(
+        self,
+        id: str,
+        hold_id: str,
+        amount: int | None = None,
+        *,
+        keep_rest: bool = False,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        **details: Unpack[TransferDetails],
+    ) -> Outcome[CreateTransferResult]:
+        """Pay all of a hold, or `amount` of it, under the new `id`. The rest is released, unless `keep_rest` is set."""
+        transfer = Transfer.capture(id, hold_id, amount, keep_rest=keep_rest, **details)
+        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def void(
+        self,
+        id: str,
+        hold_id: str,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        **details: Unpack[TransferDetails],
+    ) -> Outcome[CreateTransferResult]:
+        """Release what a hold still reserves, under the new `id`."""
+        transfer = Transfer.void(id, hold_id, **details)
+        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def refund(
+        self,
+        id: str,
+        transfer_id: str,
+        amount: int | None = None,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        **details: Unpack[TransferDetails],
+    ) -> Outcome[CreateTransferResult]:
+        """Send back all of a transfer or capture, or `amount` of it, under the new `id`."""
+        transfer = Transfer.refund(id, transfer_id, amount, **details)
+        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def create(
+        self, request: Account | Transfer | Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcome[CreateAccountResult | CreateTransferResult]:
+        """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
+        if isinstance(request, Account):
+            return await self.create_account(request, deadline_s=deadline_s, sent_before=sent_before)
+        if isinstance(request, Transaction):
+            return await self.create_transaction(request, deadline_s=deadline_s, sent_before=sent_before)
+        return await self.create_transfer(request, deadline_s=deadline_s, sent_before=sent_before)
 
     async def create_transactions(
         self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False

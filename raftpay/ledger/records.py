@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from raftpay.ledger.internal_accounts import are_internal
-from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition, TransferFlag
+from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition, QueryTime, TransferFlag
 
 QUERY_LIMIT_MAX: Final = 8190
 
@@ -334,13 +334,13 @@ class ChangePage(Struct, frozen=True, omit_defaults=True):
 class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """Asks for the transfers of one account, or for its balances after each of them.
 
-    time_from, time_to: nanoseconds since the epoch, inclusive.
+    time_from, time_to: datetimes with a time zone, or nanoseconds since the epoch. Both are inclusive.
     limit: items per page, 1 to 8,190.
     """
 
     account_id: str
-    time_from: int = 0
-    time_to: int = TIME_MAX
+    time_from: QueryTime = 0
+    time_to: QueryTime = TIME_MAX
     code: int | None = None
     direction: Direction = ""
     limit: int = 100
@@ -352,6 +352,7 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
 class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Asks for the transfers that match every given field. A field that is None matches everything.
 
+    time_from, time_to: as in AccountQuery.
     metadata: key-value pairs that each transfer must have. Put the rarest pair first: unless a reference is given, only
     the first pair is looked up in an index.
     """
@@ -359,8 +360,8 @@ class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     reference: str | None = None
     code: int | None = None
     currency: str | None = None
-    time_from: int = 0
-    time_to: int = TIME_MAX
+    time_from: QueryTime = 0
+    time_to: QueryTime = TIME_MAX
     limit: int = 100
     newest_first: bool = False
     cursor: str = ""

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from raftpay.ledger.types import ID_LENGTH_MAX, TIME_MAX, Unsigned
+from raftpay.ledger.types import ID_LENGTH_MAX, TIME_MAX, Unsigned, UnsignedQueryTime
 
 # A large sum of balances is computed over several requests. One request reads at most this many accounts and rows.
 PART_WORK_MAX: Final = 1 << 18
@@ -23,7 +23,7 @@ class BalancesQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     """Asks for the summed balances of the accounts whose id starts with `prefix`, all at one instant.
 
     depth: groups the accounts by the first `depth` colon-separated parts of their ids. 0 gives a single total.
-    at: a past time to report on, in nanoseconds since the epoch, inclusive.
+    at: a past time to report on, inclusive: a datetime with a time zone, or nanoseconds since the epoch.
     value_date: instead of `at`, reports on the end of this day. Later bookings count if they are back-dated to this day
     or an earlier one.
     account_id: instead of a prefix, selects this one account.
@@ -33,7 +33,7 @@ class BalancesQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     prefix: Name = ""
     depth: Annotated[int, Meta(ge=0, le=ID_LENGTH_MAX)] = 0
-    at: Unsigned = TIME_MAX
+    at: UnsignedQueryTime = TIME_MAX
     value_date: date | None = None
     account_id: Name = ""
     position: _Mark = ""

@@ -8,7 +8,7 @@ decides whether the values are valid.
 import warnings
 from datetime import date
 from enum import IntEnum, IntFlag
-from typing import Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypedDict, Unpack
 
 from msgspec import Meta, Struct, StructMeta
 
@@ -55,6 +55,12 @@ UNIT_SETTINGS: Final = "unit/"
 
 # The decoder rejects a negative value in fields of this type, so the rules need no result for that case.
 Unsigned = Annotated[int, Meta(ge=0)]
+# A time in a query is in nanoseconds since the epoch. A client also takes a datetime there, and converts it.
+if TYPE_CHECKING:
+    QueryTime = int | Any
+    UnsignedQueryTime = int | Any
+else:
+    QueryTime, UnsignedQueryTime = int, Unsigned
 # The rights that can be withheld from a payer's token. The first two concern only payers limited to an account prefix.
 # - "capture": ending holds that are in the payer's favour.
 # - "metadata": changing the metadata of the payer's accounts.
@@ -167,6 +173,16 @@ class Account(Struct, metaclass=_AccountMeta, frozen=True, array_like=True, gc=F
     metadata: dict[str, str] | None = None
 
 
+class TransferDetails(TypedDict, total=False):
+    """The optional fields of a Transfer that `hold`, `capture`, `void` and `refund` accept as keywords."""
+
+    code: int
+    reference: str
+    currency: str
+    metadata: dict[str, str] | None
+    value_date: date | None
+
+
 class Transfer(Struct, frozen=True, array_like=True, gc=False):
     """A request to move money from one account to another.
 
@@ -196,6 +212,45 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     timestamp: Unsigned = 0
     metadata: dict[str, str] | None = None
     value_date: date | None = None
+
+    @classmethod
+    def hold(
+        cls,
+        id: str,
+        debit_account: str,
+        credit_account: str,
+        amount: int,
+        *,
+        timeout_s: int,
+        **details: Unpack[TransferDetails],
+    ) -> Self:
+        """Return a request to reserve an amount. The hold expires after `timeout_s` seconds, or never if that is 0."""
+        flags = TransferFlag.PENDING.value
+        return cls(id, debit_account, credit_account, amount, flags=flags, timeout_s=timeout_s, **details)
+
+    @classmethod
+    def capture(
+        cls,
+        id: str,
+        hold_id: str,
+        amount: int | None = None,
+        *,
+        keep_rest: bool = False,
+        **details: Unpack[TransferDetails],
+    ) -> Self:
+        """Return a request to pay all of a hold, or `amount` of it. The rest is released, unless `keep_rest` is set."""
+        flags = TransferFlag.POST_PENDING.value | (TransferFlag.KEEP_REST.value if keep_rest else 0)
+        return cls(id, "", "", amount, flags=flags, target_id=hold_id, **details)
+
+    @classmethod
+    def void(cls, id: str, hold_id: str, **details: Unpack[TransferDetails]) -> Self:
+        """Return a request to release what a hold still reserves."""
+        return cls(id, "", "", None, flags=TransferFlag.VOID_PENDING.value, target_id=hold_id, **details)
+
+    @classmethod
+    def refund(cls, id: str, transfer_id: str, amount: int | None = None, **details: Unpack[TransferDetails]) -> Self:
+        """Return a request to send back all of a transfer or capture, or `amount` of it."""
+        return cls(id, "", "", amount, flags=TransferFlag.REVERSAL.value, target_id=transfer_id, **details)
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):

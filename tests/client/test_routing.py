@@ -5,6 +5,7 @@ from random import Random
 from raftpay.client import routing
 from raftpay.client.routing import Retry, RetryState, Router
 from raftpay.protocol import RetryKind
+from raftpay.wire.rpc import RpcError
 
 
 def round_in_vain(retry_state: RetryState) -> float:
@@ -59,3 +60,26 @@ def test_pauses_are_short_for_as_long_as_an_election_takes_and_longer_in_an_outa
     later = [round_in_vain(first) for _ in range(100)][10:]
 
     assert 0.1 < min(later) < max(later) <= 0.3
+
+
+def test_an_error_quotes_the_living_node_and_counts_the_dead_ones() -> None:
+    addresses = [f"127.0.0.1:{port}" for port in (7201, 7202, 7203)]
+    retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, Router(addresses, Random(1)), wants_leader=True)
+    retry_state.refused(RpcError("unavailable", "n3 knows no leader that is ready"))
+    retry_state.unreachable("Connection refused")
+    retry_state.unreachable("Connection refused")
+
+    said = str(retry_state.out_of_time(1))
+
+    assert "2 of 3 nodes cannot be reached, so a majority may be down" in said
+    assert "answered unavailable: n3 knows no leader that is ready" in said
+
+
+def test_a_rejection_after_a_lost_attempt_says_that_retrying_will_not_help() -> None:
+    router = Router(["127.0.0.1:7201"], Random(1))
+    retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, router, wants_leader=True)
+    retry_state.lost("the node closed the connection")
+
+    error = retry_state.refused(RpcError("forbidden", "its access was revoked", reason="token")).error
+
+    assert error.rejection.code == "token"

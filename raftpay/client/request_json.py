@@ -1,0 +1,86 @@
+"""The JSON form of a request, which an application stores in its own database until the ledger has answered.
+
+Stored rows must stay readable in every later release, so fields and flags go by name. Fields that have their default
+are left out, so that an older release can read whatever it could have written. Amounts and times are strings, because
+many JSON tools round large integers.
+"""
+
+import json
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from raftpay.client.arguments import check_fields, invalid
+from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfer, TransferFlag
+
+_TYPES: Final[dict[str, type[Account | Transfer | Transaction]]] = {
+    "account": Account,
+    "transfer": Transfer,
+    "transaction": Transaction,
+}
+_FLAGS: Final[dict[type, type[AccountFlag | TransferFlag]]] = {Account: AccountFlag, Transfer: TransferFlag}
+_LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
+_LARGE_INTEGERS: Final = ("amount", "overdraft_limit", "timestamp", "balance_min", "balance_max")
+
+
+def to_json(request: Account | Transfer | Transaction) -> str:
+    """Return a request as JSON, to store it in a row. Every later release reads it with `from_json`.
+
+    Raises Rejected for a value that cannot be sent, such as a Decimal amount, so that it never gets into your queue.
+    """
+    name = type(request).__name__
+    if type(request) not in _TYPES.values():
+        raise invalid("request", f"found {name}, expected an Account, a Transfer or a Transaction")
+    check_fields(request)
+    return json.dumps({"type": name.lower(), **_fields_of(request)}, separators=(",", ":"))
+
+
+def from_json(text: str | bytes) -> Account | Transfer | Transaction:
+    """Return the request that `to_json` has stored, ready for `Client.create`. Raises Rejected for anything else."""
+    try:
+        fields = msgspec.json.decode(text, type=dict[str, Any])
+        kind = _TYPES[fields.pop("type", None)]
+        request: Account | Transfer | Transaction = _struct_of(kind, fields)
+    except KeyError as error:
+        raise invalid("text", f"found the unknown type, field or flag {error}. Did a later release write it?") from None
+    except (ValueError, TypeError) as error:
+        raise invalid("text", f"expected what to_json returns ({error})") from error
+    return request
+
+
+def _fields_of(struct: Struct) -> dict[str, object]:
+    fields: dict[str, object] = {}
+    for field in msgspec.structs.fields(struct):
+        value = getattr(struct, field.name)
+        if value == field.default or (field.name in _LISTS and not value):
+            continue
+        if field.name in _LISTS:
+            value = [_fields_of(item) for item in value]
+        elif field.name == "flags":
+            value = _flag_names(_FLAGS[type(struct)], value)
+        elif field.name in _LARGE_INTEGERS and value is not None:
+            value = str(value)
+        fields[field.name] = msgspec.to_builtins(value)
+    return fields
+
+
+def _flag_names(kind: type[AccountFlag | TransferFlag], bits: int) -> list[str]:
+    known = {name.lower(): flag.value for name, flag in kind.__members__.items() if bits & flag.value}
+    if sum(known.values()) != bits:
+        raise invalid("flags", f"found {int(bits)}, expected a combination of the members of {kind.__name__}")
+    return list(known)
+
+
+def _struct_of(kind: type[Struct], fields: dict[str, Any]) -> Any:  # Any: JSON values, and an instance of `kind`.
+    types = {field.name: field.type for field in msgspec.structs.fields(kind)}
+    values: dict[str, object] = {}
+    for name, value in fields.items():
+        if name in _LISTS:
+            values[name] = [_struct_of(_LISTS[name], item) for item in msgspec.convert(value, list[dict[str, Any]])]
+        elif name == "flags" and name in types:
+            values[name] = sum({_FLAGS[kind][flag.upper()].value for flag in msgspec.convert(value, list[str])})
+        else:
+            is_text = name in _LARGE_INTEGERS and isinstance(value, str)
+            values[name] = msgspec.convert(int(value) if is_text else value, types[name])
+    return kind(**values)

@@ -1,0 +1,35 @@
+"""Finds the cluster file and the certificate from the environment, for the command line and for `Client.from_env`."""
+
+import os
+from pathlib import Path
+from typing import Final
+
+from raftpay.errors import ConfigError
+
+DATA_DEFAULT: Final = "raftpay-data"
+CONFIG_NAME: Final = "cluster.toml"
+
+
+def path_in_variable(name: str) -> Path | None:
+    """Return the path in an environment variable, or None if the variable is unset or empty."""
+    value = os.environ.get(name)
+    return Path(value) if value else None
+
+
+def default_config_path(advice: str) -> Path:
+    """Return the cluster file in or below the current directory. Raises ConfigError with `advice` if there is none."""
+    candidates = [Path(CONFIG_NAME), Path(DATA_DEFAULT, CONFIG_NAME)]
+    for path in candidates:
+        if path.is_file():
+            return path
+    raise ConfigError(
+        f"no cluster is given, and neither {candidates[0]} nor {candidates[1]} exists in {os.getcwd()}: "
+        f"{advice}, or start a local cluster with `raftpay up`"
+    )
+
+
+def check_default_certificate(default: Path | None) -> Path | None:
+    """Return the cluster file's own certificate, unless an empty variable shows that another one was meant."""
+    if default is not None and os.environ.get("RAFTPAY_CERTIFICATE") == "":
+        raise ConfigError(f"RAFTPAY_CERTIFICATE is empty. Set it, or unset it to act as {default.name}")
+    return default
