@@ -20,18 +20,13 @@ from raftpay.raft.configurations import (
     decode_members,
     encode_members,
 )
+from raftpay.storage.entry_types import MEMBERS as MEMBERS
+from raftpay.storage.entry_types import NO_OP as NO_OP
+from raftpay.storage.entry_types import REGULAR as REGULAR
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, expand_file_lists
-
-# This entry type carries a command for the state machine.
-REGULAR: Final = b"\x00"
-# A new leader appends an entry of this type to begin its term.
-NO_OP: Final = b"\x01"
-# This entry type carries a configuration, which lists the members from this entry on.
-MEMBERS: Final = b"\x10"
-
 
 # At most this many bytes of entries are applied in one go, so that the event loop is never blocked for long.
 SLICE_BYTES_MAX: Final = 256 * 1024

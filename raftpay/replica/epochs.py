@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftpay.errors import CorruptionError
 from raftpay.ledger import Loss
 from raftpay.ledger.change_feed import LedgerPosition, Lineages
-from raftpay.raft.log import REGULAR
+from raftpay.storage.entry_types import REGULAR
 
 # These bytes take the place of a command's version, so that releases without epochs stop at such an entry.
 _EPOCH_CHANGE: Final = b"\xf0"

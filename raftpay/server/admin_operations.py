@@ -25,21 +25,15 @@ from raftpay.errors import (
     ProtocolError,
     RaftError,
 )
-from raftpay.ledger import ID_LENGTH_MAX, Access, AuditEvent, Operate, OperatorAction
-from raftpay.ledger.days import close_period_setting, day_offset_setting
+from raftpay.ledger import Access, AuditEvent, Operate, OperatorAction
 from raftpay.ledger.fields import is_id
-from raftpay.money import AmountError
-from raftpay.money.units import setting_of
 from raftpay.protocol import (
     AccessName,
     BootstrapRequest,
-    ClosePeriodRequest,
-    DayOffsetRequest,
     Founded,
     MemberName,
     MembersChanged,
     NarrowAccess,
-    NewUnit,
     OperateRequest,
     Pause,
     PlacedMember,
@@ -53,6 +47,7 @@ from raftpay.server.callers import LOCAL, operations_of, with_current_rights
 from raftpay.server.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
+from raftpay.server.ledger_actions import ActionRequest, check_action, operate_of
 from raftpay.server.limited_writes import token_mark
 from raftpay.server.requests import check_single_request
 
@@ -96,8 +91,7 @@ class AdminOperations:
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
     def operate(self, call: Call, params: OperateRequest) -> None:
-        # An overlong id is cut to one character over the limit, which keeps it invalid and the log entry small.
-        change = Operate(params.action, params.account_id[: ID_LENGTH_MAX + 1], params.overdraft_limit)
+        change = operate_of(params)
         if self._is_audited(call):
             limit = (
                 ""
@@ -106,30 +100,11 @@ class AdminOperations:
             )
             self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
         else:
-            request = check_single_request(
-                replace(change, by=call.caller.recorded_name), f"`{change.action.name.lower()}`"
-            )
-            self._group_commit.submit(call, request, is_single=True)
+            self.act(call, params)
 
-    def set_unit(self, call: Call, request: NewUnit) -> None:
-        try:
-            change = setting_of(request.code, request.decimals)
-        except AmountError as error:
-            raise ProtocolError(f"code: {error}") from error
-        act = AuditEvent(call.caller.recorded_name, f"set_unit {request.code} {request.decimals}", change)
-        self._group_commit.submit(call, check_single_request(act, "recording a unit's decimals"), is_single=True)
-
-    def close_period(self, call: Call, request: ClosePeriodRequest) -> None:
-        act = AuditEvent(
-            call.caller.recorded_name, f"close_period {request.through}", close_period_setting(request.through)
-        )
-        self._group_commit.submit(call, check_single_request(act, "closing a period"), is_single=True)
-
-    def set_day_offset(self, call: Call, request: DayOffsetRequest) -> None:
-        act = AuditEvent(
-            call.caller.recorded_name, f"set_day_offset {request.minutes}", day_offset_setting(request.minutes)
-        )
-        self._group_commit.submit(call, check_single_request(act, "an offset of the ledger's days"), is_single=True)
+    def act(self, call: Call, request: ActionRequest) -> None:
+        """Implement set_unit, close_period and set_day_offset, and `operate` where it needs no audit event."""
+        self._group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 

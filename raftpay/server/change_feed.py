@@ -7,7 +7,7 @@ ledger/change_feed.py defines which cursors are valid.
 import asyncio
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -18,10 +18,13 @@ from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, lin
 from raftpay.ledger.slices import Slices
 from raftpay.protocol import ChangesRequest, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.replica import Replica
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call
 from raftpay.wire.fair_share import FairShare
 from raftpay.wire.rpc import encode_in_slices
+
+# The in-memory ledger imports this module without the server's libraries.
+if TYPE_CHECKING:
+    from raftpay.replica.replica import Replica
 
 # Longer lists are encoded in slices, so that heartbeats are not delayed. Only a long linked chain makes one.
 _ITEMS_AT_ONCE: Final = 1000
@@ -117,7 +120,9 @@ class ChangeWaiters:
     `answer` then handles the request like any other query.
     """
 
-    def __init__(self, replica: Replica, limits: LimitsConfig, answer: Callable[[Call, ChangesRequest], None]) -> None:
+    def __init__(
+        self, replica: "Replica", limits: LimitsConfig, answer: Callable[[Call, ChangesRequest], None]
+    ) -> None:
         self._replica, self._answer = replica, answer
         self._waiting_max = limits.queue_requests_max
         self._loop = asyncio.get_running_loop()

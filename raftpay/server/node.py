@@ -249,7 +249,7 @@ class Node:
         self.service.group_commit.close()
         if not await self.service.group_commit.drain(limits.stop_timeout_s):
             log_line(logger, logging.WARNING, "writes unfinished at the stop", stop_timeout_s=limits.stop_timeout_s)
-        if self.raft.role == "leader":
+        if self.raft.role == "leader" and len(self.raft.members) > 1:
             handed_over = await self.raft.transfer_leadership(self.config.raft.transfer_timeout_s)
             log_line(logger, logging.INFO, "leadership handed over" if handed_over else "nobody took the leadership")
         await self.raft.take_snapshot(limits.stop_timeout_s)

@@ -16,16 +16,19 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import RaftError, StorageError
 from raftpay.lease_clock import LeaseClock
 from raftpay.ledger.slices import DiskJob, RunJob
 from raftpay.log import log_line
-from raftpay.raft.node import RaftNode
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection, RefusalSender
 from raftpay.wire.fair_share import FairShare
+
+# The in-memory ledger imports this module without the server's libraries.
+if TYPE_CHECKING:
+    from raftpay.raft.node import RaftNode
 
 logger = logging.getLogger("raftpay.node")
 
@@ -169,7 +172,7 @@ class LinearizableReads:
     """
 
     def __init__(
-        self, raft: RaftNode, refusals: RefusalSender, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
+        self, raft: "RaftNode", refusals: RefusalSender, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
     ) -> None:
         self._raft = raft
         self._refusals = refusals

@@ -45,6 +45,7 @@ from raftpay.ledger.types import (
     Transfer,
     TransferFlag,
 )
+from raftpay.protocol import Operations
 
 # No valid request has more metadata pairs and conditions than this in total.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
@@ -290,6 +291,14 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
     if flags & CONTINUING and 2 * weight > BATCH_EVENTS_MAX:
         check_rows(weight, successors_max(leg for event in _transactions_decoder.decode(events) for leg in event.legs))
     return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events), flags=flags)
+
+
+# These validate the encoded events of each operation that takes a batch. The events go into the log as they came.
+BATCH_CHECKS: Final[dict[object, Callable[[Buffer], CheckedRequest]]] = {
+    Operations.create_accounts: check_create_accounts,
+    Operations.create_transfers: check_create_transfers,
+    Operations.create_transactions: check_create_transactions,
+}
 
 
 def _flags_of(events: Sequence[Transfer]) -> int:

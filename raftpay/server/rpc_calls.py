@@ -16,8 +16,7 @@ from raftpay.ledger.types import Unsigned
 from raftpay.protocol import OPERATIONS, Operation
 from raftpay.protocol.replies import RECORD_RETURNING_METHODS, RECORDS_SUFFIX
 from raftpay.server.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, CallerConnection
-from raftpay.server.requests import CheckedRequest, describe_decode_error
-from raftpay.server.service import HANDLERS
+from raftpay.server.requests import BATCH_CHECKS, CheckedRequest, describe_decode_error
 from raftpay.server.write_replies import RecordReturningCall
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
@@ -83,7 +82,7 @@ def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
         operation, call = OPERATIONS[method], RecordReturningCall(call)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
-    elif check := HANDLERS[operation].check:
+    elif check := BATCH_CHECKS.get(operation):
         begin(call, operation, partial(_read_events, request.params, check))
     else:
         begin(call, operation, partial(_read, operation, request.params))

@@ -6,11 +6,9 @@ admins to admin_operations.py.
 
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
-from operator import attrgetter
 from time import gmtime, strftime
 from typing import Any, Final, NamedTuple
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay import protocol
@@ -25,9 +23,8 @@ from raftpay.errors import (
     Rejected,
     TooLargeError,
 )
-from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
+from raftpay.ledger import ChangePage, Ledger
 from raftpay.ledger.slices import Slices
-from raftpay.money.units import units_in
 from raftpay.protocol import (
     LedgerClock,
     LookupRequest,
@@ -39,47 +36,32 @@ from raftpay.protocol import (
     RetryKind,
     TransfersRequest,
 )
-from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.server import account_scope, query_replies, requests
 from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
 from raftpay.server.admin_operations import AdminOperations, AutomationOperations
 from raftpay.server.callers import ACCESS_REVOKED, UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
 from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
-from raftpay.server.change_feed import ChangeWaiters, changes_after, pre_encode
+from raftpay.server.change_feed import ChangeWaiters
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
+from raftpay.server.ledger_actions import check_action
+from raftpay.server.ledger_queries import ALL_ACCOUNTS as _ALL
+from raftpay.server.ledger_queries import NAMED_ACCOUNT as _NAMED
+from raftpay.server.ledger_queries import NO_ACCOUNT as _NONE
+from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.limited_writes import LimitedWrites
 from raftpay.server.protection import HostPort, Protection
-from raftpay.server.query_replies import LookupReply, strip_lineage, with_lineage
+from raftpay.server.query_replies import strip_lineage, with_lineage
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.recovery_operations import EpochOperations, LossOperations
 from raftpay.server.relay_positions import RelayOperations
 from raftpay.server.status_reporter import StatusReporter
 from raftpay.server.write_replies import RecordReturningCall
-from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # Most requests are limited to this size, because decoding a full message of tiny values would block the event loop.
 REQUEST_BYTES_MAX: Final = MIB
-
-
-class QueryContext(Struct, frozen=True):
-    """What a query needs to know besides the ledger: the node's position in the log, and who is asking."""
-
-    # This is the index of the last log entry that the node has applied.
-    index: int
-    epoch: Epoch = Epoch()
-    bootstrap_id: int = 0
-    # `name` is the caller's name, and `prefix` the account prefix that it is limited to ("" for all accounts).
-    name: str = ""
-    prefix: str = ""
-    reply_bytes_max: int = MESSAGE_BYTES_MAX
-
-
-# A query function returns the reply, or a generator that computes it in slices. It must be pure, because the simulator
-# repeats it. The request is Any because each operation has its own type.
-QueryFunction = Callable[[Ledger, QueryContext, Any], object]
 
 
 class OperationHandler(NamedTuple):
@@ -90,8 +72,6 @@ class OperationHandler(NamedTuple):
     uses: AccountsUsed
     # For a query on the ledger, this computes the reply.
     answer: QueryFunction | None = None
-    # For a batch, this validates the encoded events, which go into the log as they came.
-    check: Callable[[memoryview], requests.CheckedRequest] | None = None
     # A guarded write needs the leader of an open ledger with the lineage that the client knows. Operations that must
     # work on a closed ledger set this to False.
     is_guarded: bool = True
@@ -114,7 +94,7 @@ class Service:
         self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle, host)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
-        self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, _changes))
+        self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, changes_page))
         self.epochs = EpochOperations(
             config, replica, self.epoch_changer, self.reads, self._refusals, protection=protection
         )
@@ -144,7 +124,7 @@ class Service:
                     call.refuse(RESTORED, self._loss_message(call.connection.lineage))
                     return
             if call.size_bytes > REQUEST_BYTES_MAX and not (
-                entry.check or entry.is_long or operation.request is LookupRequest
+                operation in requests.BATCH_CHECKS or entry.is_long or operation.request is LookupRequest
             ):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
             if call.size_bytes > REQUEST_BYTES_MAX:
@@ -198,8 +178,7 @@ class Service:
             return
         if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
             return
-        update = UpdateAccount(request.account_id[: ID_LENGTH_MAX + 1], request.metadata, call.caller.recorded_name)
-        self.group_commit.submit(call, requests.check_single_request(update, "metadata"), is_single=True)
+        self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 
@@ -301,18 +280,8 @@ def _read_of(request: Request) -> Read:
     return request.read if isinstance(request, ReadRequest) else "local"
 
 
-def _changes(ledger: Ledger, at: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
-    page = yield from changes_after(ledger, request, at.epoch, at.bootstrap_id, at.prefix)
-    return (yield from pre_encode(page))
-
-
 def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:
     return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
-
-
-def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object]:
-    lines = yield from ledger.queries.trial_balance()
-    return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
 
 
 def _access_list(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.AccessInfo]:
@@ -331,78 +300,25 @@ def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int]
     return OperationHandler(handle, uses, answer)
 
 
-def _lookup(find: Callable[[LookupReply], object]) -> QueryFunction:
-    return lambda ledger, at, request: find(LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max))
-
-
-def _in(*fields: str) -> AccountsUsed:
-    return lambda request: [attrgetter(field)(request) for field in fields]
-
-
-# These say which accounts a request uses. _NONE also suits queries whose answer omits other callers' accounts.
-_ALL, _NONE, _NAMED, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
-
 HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each operation has its own types.
     Operations.create_accounts: OperationHandler(
-        lambda s, *a: s.writes.create_accounts(*a), account_scope.used_by_accounts, check=requests.check_create_accounts
+        lambda s, *a: s.writes.create_accounts(*a), account_scope.used_by_accounts
     ),
     Operations.create_transfers: OperationHandler(
-        lambda s, *a: s.writes.create_transfers(*a),
-        lambda request: account_scope.used_by_transfers(request.events),
-        check=requests.check_create_transfers,
+        lambda s, *a: s.writes.create_transfers(*a), lambda request: account_scope.used_by_transfers(request.events)
     ),
     Operations.create_transactions: OperationHandler(
-        lambda s, *a: s.writes.create_transactions(*a),
-        account_scope.used_by_transactions,
-        check=requests.check_create_transactions,
+        lambda s, *a: s.writes.create_transactions(*a), account_scope.used_by_transactions
     ),
     Operations.update_account: OperationHandler(Service._update_account, _NAMED),
     Operations.operate: OperationHandler(lambda s, *a: s.admin.operate(*a), _NAMED),
-    Operations.set_unit: OperationHandler(lambda s, *a: s.admin.set_unit(*a), _ALL),
-    Operations.units: _query(lambda ledger, *_: units_in(ledger.settings), _NONE),
-    Operations.lookup_accounts: _query(_lookup(LookupReply.accounts), lambda request: request.ids, lambda _: 0),
-    Operations.lookup_transfers: _query(_lookup(LookupReply.transfers), _NONE, lambda request: len(request.ids)),
-    Operations.lookup_transactions: _query(_lookup(LookupReply.transactions), _NONE),
-    Operations.lookup_refusals: _query(
-        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
-        _NONE,
-        lambda request: len(request.ids),
-    ),
-    Operations.audit_subjects: _query(
-        lambda ledger, at, q: ledger.queries.audit_subjects(q.ids, at.prefix), _NONE, lambda request: len(request.ids)
-    ),
-    Operations.account_transfers: _query(
-        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
-    ),
-    Operations.account_balances: _query(
-        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=True), _QUERIED
-    ),
-    Operations.balance_at: _query(lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), _NAMED),
-    Operations.query_transfers: _query(lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), _NONE),
-    Operations.open_holds: _query(
-        lambda ledger, at, q: ledger.queries.open_holds(q.query, at.prefix),
-        lambda q: filter(None, [q.query.account_id]),
-    ),
-    Operations.list_accounts: _query(
-        lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
-    ),
-    Operations.changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, _changes),
-    Operations.packed_changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, _changes),
-    Operations.trial_balance: _query(_trial_balance, _ALL),
-    Operations.balances: _query(
-        lambda ledger, at, q: query_replies.sum_part(ledger, at.epoch.lineage, q),
-        lambda request: [request.query.account_id or request.query.prefix],
-    ),
-    Operations.value_transfers: _query(
-        lambda ledger, at, q: query_replies.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
-    ),
-    Operations.related_transfers: _query(
-        lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), _NONE
-    ),
+    Operations.set_unit: OperationHandler(lambda s, *a: s.admin.act(*a), _ALL),
+    **{operation: _query(*query) for operation, query in QUERIES.items()},
+    Operations.changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, changes_page),
+    Operations.packed_changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, changes_page),
     Operations.clock: OperationHandler(Service._clock, _NONE),
-    Operations.period: _query(lambda ledger, *_: query_replies.period_lock(ledger), _NONE, lambda _: 0),
-    Operations.close_period: OperationHandler(lambda s, *a: s.admin.close_period(*a), _ALL),
-    Operations.set_day_offset: OperationHandler(lambda s, *a: s.admin.set_day_offset(*a), _ALL),
+    Operations.close_period: OperationHandler(lambda s, *a: s.admin.act(*a), _ALL),
+    Operations.set_day_offset: OperationHandler(lambda s, *a: s.admin.act(*a), _ALL),
     Operations.state_digest: OperationHandler(Service._state_digest, _NONE),
     Operations.status: OperationHandler(Service._status, _NONE),
     Operations.indicators: OperationHandler(lambda s, call, q: call.answer(s._host.samples(q.after_s)), _NONE),

@@ -76,7 +76,7 @@ class ReceiptCall(CallProxy):
             self._call.answer((time, results, _joined(receipts)))
 
     def _complete(self, call: Call, head: tuple[int, bytes], receipts: Sequence[bytes], prefix: str) -> Slices[None]:
-        ids = [event.id for event in _ids_in(self._request.encoded)[1]]
+        ids = transaction_ids(self._request)
         retried = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
         found = dict(zip(retried, (yield from find_receipts(self._ledger, retried, prefix)), strict=True))
         shown = [
@@ -92,6 +92,10 @@ class _AppliedCall(CallProxy):
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
         self.is_open = False
         self._call.refuse(UNKNOWN, f"its receipts could not be read: {message}")
+
+
+def transaction_ids(request: CheckedRequest) -> list[str]:
+    return [event.id for event in _ids_in(request.encoded)[1]]
 
 
 def find_receipts(ledger: Ledger, ids: Sequence[str], prefix: str) -> Slices[list[Receipt]]:

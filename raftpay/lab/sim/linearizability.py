@@ -38,10 +38,11 @@ from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import Epoch, advance
 from raftpay.server.calls import UNKNOWN as UNKNOWN_CODE
 from raftpay.server.calls import Call
+from raftpay.server.ledger_queries import QueryContext
 from raftpay.server.query_replies import strip_lineage, with_lineage
 from raftpay.server.requests import CheckedRequest
 from raftpay.server.rpc_calls import BeginRequest, RpcCall
-from raftpay.server.service import HANDLERS, QueryContext
+from raftpay.server.service import HANDLERS
 from raftpay.wire.rpc import RpcResponse
 
 _STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded")

@@ -1,0 +1,120 @@
+"""The table of the queries that need nothing but the ledger, for service.py and for the in-memory ledger of tests.
+
+This module and what it imports must work without the server's libraries.
+"""
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+
+from raftpay import protocol
+from raftpay.ledger import ChangePage, Ledger
+from raftpay.ledger.slices import Slices
+from raftpay.money.units import units_in
+from raftpay.protocol import Operation, Operations
+from raftpay.replica.epochs import Epoch
+from raftpay.server import query_replies
+from raftpay.server.account_scope import AccountsUsed
+from raftpay.server.change_feed import changes_after, pre_encode
+from raftpay.server.query_replies import LookupReply
+from raftpay.wire.rpc import MESSAGE_BYTES_MAX
+
+
+class QueryContext(Struct, frozen=True):
+    """What a query needs to know besides the ledger: the node's position in the log, and who is asking."""
+
+    # This is the index of the last log entry that the node has applied.
+    index: int
+    epoch: Epoch = Epoch()
+    bootstrap_id: int = 0
+    # `name` is the caller's name, and `prefix` the account prefix that it is limited to ("" for all accounts).
+    name: str = ""
+    prefix: str = ""
+    reply_bytes_max: int = MESSAGE_BYTES_MAX
+
+
+# A query function returns the reply, or a generator that computes it in slices. It must be pure, because the simulator
+# repeats it. The request is Any because each operation has its own type.
+QueryFunction = Callable[[Ledger, QueryContext, Any], object]
+
+
+class LedgerQuery(NamedTuple):
+    """Says how a query is answered, which accounts it uses, and how many rows it holds in memory at most, if known."""
+
+    answer: QueryFunction
+    uses: AccountsUsed
+    rows: Callable[[Any], int] | None = None
+
+
+def changes_page(ledger: Ledger, at: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
+    page = yield from changes_after(ledger, request, at.epoch, at.bootstrap_id, at.prefix)
+    return (yield from pre_encode(page))
+
+
+def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object]:
+    lines = yield from ledger.queries.trial_balance()
+    return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
+
+
+def _lookup(find: Callable[[LookupReply], object]) -> QueryFunction:
+    return lambda ledger, at, request: find(LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max))
+
+
+def _in(*fields: str) -> AccountsUsed:
+    return lambda request: [attrgetter(field)(request) for field in fields]
+
+
+# These say which accounts a request uses. NO_ACCOUNT also suits a query whose answer omits other callers' accounts.
+ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
+
+QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # Any: each operation has its own types.
+    Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
+    Operations.lookup_accounts: LedgerQuery(_lookup(LookupReply.accounts), lambda request: request.ids, lambda _: 0),
+    Operations.lookup_transfers: LedgerQuery(
+        _lookup(LookupReply.transfers), NO_ACCOUNT, lambda request: len(request.ids)
+    ),
+    Operations.lookup_transactions: LedgerQuery(_lookup(LookupReply.transactions), NO_ACCOUNT),
+    Operations.lookup_refusals: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
+        NO_ACCOUNT,
+        lambda request: len(request.ids),
+    ),
+    Operations.audit_subjects: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.audit_subjects(q.ids, at.prefix),
+        NO_ACCOUNT,
+        lambda request: len(request.ids),
+    ),
+    Operations.account_transfers: LedgerQuery(
+        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
+    ),
+    Operations.account_balances: LedgerQuery(
+        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=True), _QUERIED
+    ),
+    Operations.balance_at: LedgerQuery(
+        lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), NAMED_ACCOUNT
+    ),
+    Operations.query_transfers: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), NO_ACCOUNT
+    ),
+    Operations.open_holds: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.open_holds(q.query, at.prefix),
+        lambda q: filter(None, [q.query.account_id]),
+    ),
+    Operations.list_accounts: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
+    ),
+    Operations.trial_balance: LedgerQuery(_trial_balance, ALL_ACCOUNTS),
+    Operations.balances: LedgerQuery(
+        lambda ledger, at, q: query_replies.sum_part(ledger, at.epoch.lineage, q),
+        lambda request: [request.query.account_id or request.query.prefix],
+    ),
+    Operations.value_transfers: LedgerQuery(
+        lambda ledger, at, q: query_replies.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
+    ),
+    Operations.related_transfers: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), NO_ACCOUNT
+    ),
+    Operations.period: LedgerQuery(lambda ledger, *_: query_replies.period_lock(ledger), NO_ACCOUNT, lambda _: 0),
+}

@@ -1,0 +1,13 @@
+"""The first byte of a log entry's payload, which says what the entry carries.
+
+These are apart from raft/log.py so that code without the Raft engine's libraries can read a payload.
+"""
+
+from typing import Final
+
+# This entry type carries a command for the state machine.
+REGULAR: Final = b"\x00"
+# A new leader appends an entry of this type to begin its term.
+NO_OP: Final = b"\x01"
+# This entry type carries a configuration, which lists the members from this entry on.
+MEMBERS: Final = b"\x10"
