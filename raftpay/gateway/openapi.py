@@ -11,6 +11,7 @@ import raftpay
 from raftpay.gateway.fields import Id, ShownId
 from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, Route
+from raftpay.webhooks import WebhookBody
 
 Json = dict[str, Any]
 
@@ -43,6 +44,7 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
         Id,
         ShownId,
         Problem,
+        WebhookBody,
         *(kind for route in routes for name, kind in route.types.items() if _is_json(route, name)),
     ]
     schemas, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
@@ -58,6 +60,7 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
         # The server URL is relative to this document, so it also works behind a proxy that removes a path prefix.
         "servers": [{"url": prefix or "."}],
         "paths": paths,
+        "webhooks": {"event": {"post": _webhook(schema_of[WebhookBody])}},
         "security": [{"token": []}] if has_tokens else [],
         "components": {
             "schemas": components,
@@ -69,6 +72,30 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
     }
     # In Python `$` lets a final newline through, and other languages have no `\Z`.
     return msgspec.json.decode(msgspec.json.encode(whole).replace(rb'\\Z"', b'$"'), type=Json)
+
+
+def _webhook(schema: Json) -> Json:
+    headers = {
+        "webhook-id": "The event's cursor, or the id of a batch. It is the same when the request is repeated.",
+        "webhook-timestamp": "When the request was sent, in seconds since the epoch.",
+        "webhook-signature": "For each secret, `v1,` and the HMAC-SHA256 of `ID.TIMESTAMP.BODY` in base64.",
+    }
+    return {
+        "operationId": "receive_event",
+        "summary": "Receive the ledger's events from a relay",
+        "description": "Requests follow Standard Webhooks. Events come in order, and at least once.",
+        "security": [],
+        "parameters": [
+            {"name": name, "in": "header", "required": True, "description": meaning, "schema": {"type": "string"}}
+            for name, meaning in headers.items()
+        ],
+        "requestBody": {"required": True, "content": {JSON: {"schema": schema}}},
+        "responses": {
+            "2XX": {"description": "You have stored the events."},
+            "410": {"description": "The relay stops sending until `raftpay relay resume`."},
+            "default": {"description": "The relay sends the events again."},
+        },
+    }
 
 
 def _is_json(route: Route, name: str) -> bool:

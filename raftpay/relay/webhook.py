@@ -2,9 +2,9 @@
 
 import base64
 import contextlib
-import hmac
 import io
 import math
+import re
 import time
 from collections.abc import Sequence
 from email.utils import mktime_tz, parsedate_tz
@@ -21,7 +21,7 @@ from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
 from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Webhook
 from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
-from raftpay.times import timestamp_of
+from raftpay.webhooks import SECRET_RECIPE, decode_secrets, encode_body, signature_headers
 
 # The default size limit of a batch. It is below 1 MiB, which is the largest request that nginx accepts by default.
 BATCH_BYTES: Final = 1_000_000
@@ -30,8 +30,6 @@ RETRY_AFTER_S_MAX: Final = 86_400.0
 _SMALLER_S: Final = 60.0
 _ENVELOPE_BYTES: Final = 100
 _REPLY_BYTES_MAX: Final = 256 * 1024
-_SECRET_BYTES_MIN: Final = 24
-_RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'
 
 
 def _secrets_in(path: Path) -> list[bytes]:
@@ -40,20 +38,12 @@ def _secrets_in(path: Path) -> list[bytes]:
     Each request gets one signature per secret. To rotate secrets, list the old and the new until the receiver switches.
     """
     try:
-        secrets = [
-            base64.b64decode(line.removeprefix("whsec_"), validate=True) for line in path.read_text("utf-8-sig").split()
-        ]
+        return decode_secrets(path.read_text("utf-8-sig", errors="replace"), str(path))
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}. Make a secret with {_RECIPE}") from error
-    except ValueError:
-        secrets = []
-    if not secrets or min(map(len, secrets)) < _SECRET_BYTES_MIN:
-        expected = f"whsec_ and at least {_SECRET_BYTES_MIN} bytes in base64"
-        raise ConfigError(f"{path}: expected {expected} on each line. Make a secret with {_RECIPE}")
-    return secrets
+        raise ConfigError(f"{path} cannot be read: {error.strerror}. Make a secret with {SECRET_RECIPE}") from error
 
 
-def _url_of(key: str, text: str) -> tuple[URL, str]:
+def check_url(key: str, text: str) -> tuple[URL, str]:
     """Split a URL into the URL without credentials, and a Basic authorization value or "".
 
     Raises ConfigError, whose message never quotes the URL, because it may contain a password.
@@ -68,6 +58,12 @@ def _url_of(key: str, text: str) -> tuple[URL, str]:
     pair = f"{url.user or ''}:{url.password or ''}"
     encoded = pair.encode("latin-1" if max(pair) <= "\xff" else "utf-8")
     return url.with_user(None), "" if pair == ":" else f"Basic {base64.b64encode(encoded).decode()}"
+
+
+def _redirect(location: str) -> str:
+    """Describe where a redirect leads, without the credentials and the query, which may hold secrets."""
+    shown = re.sub(r"//[^/]*@", "//", re.split(r"[?#]", location)[0])
+    return f" with the location {shown[:100]!a}. Redirects are not followed: correct the URL"
 
 
 def parse_retry_after(retry_after: str) -> float:
@@ -85,9 +81,9 @@ class WebhookSender:
     """Posts signed events to one webhook. Files are relative to `folder`. Invalid settings raise ConfigError."""
 
     def __init__(self, endpoint: Webhook, folder: Path) -> None:
-        self._url, login = _url_of("url", endpoint.url)
+        self._url, login = check_url("url", endpoint.url)
         self._proxy: URL | None
-        self._proxy, proxy_login = _url_of("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
+        self._proxy, proxy_login = check_url("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
         is_near = all(is_loopback(url.host or "") for url in (self._url, self._proxy) if url)
         if self._url.scheme == "http" and not (is_near or endpoint.allow_http):
             raise ConfigError("url: payments would cross the network in the clear. Use https, or set allow_http = true")
@@ -110,18 +106,19 @@ class WebhookSender:
         The result is 0 if the request was too large. The caller should then retry, and the batch will be smaller.
         """
         bodies = self._fitting(events)
-        status, retry_after = await self._post(events[: len(bodies)], bodies)
+        status, retry_after, location = await self._post(events[: len(bodies)], bodies)
         # Shrink the request after HTTP 413 (too large), unless a Retry-After header says that the refusal is temporary.
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and not retry_after:
             if len(bodies) > 1:
                 self._smaller_bytes, self._smaller_until = sum(map(len, bodies)) // 2, time.monotonic() + _SMALLER_S
                 return 0
             if len(bodies[0]) > SHORT_BYTES_MAX:
-                status, retry_after = await self._post(events[:1], [events[0].within(0)])
+                status, retry_after, location = await self._post(events[:1], [events[0].within(0)])
         if status == HTTPStatus.GONE:
             raise DeliveryError("it answered 410, so it wants no more events; `raftpay relay resume` goes on", math.inf)
         if not 200 <= status < 300:
-            raise DeliveryError(f"it answered {status}", parse_retry_after(retry_after))
+            redirect = _redirect(location) if 300 <= status < 400 and location else ""
+            raise DeliveryError(f"it answered {status}{redirect}", parse_retry_after(retry_after))
         return len(bodies)
 
     async def send_test(self) -> None:
@@ -148,19 +145,11 @@ class WebhookSender:
                 "batch",
                 b"[%b]" % b",".join(bodies),
             )
-        body = b'{"type":"%b","timestamp":"%b","data":%b}' % (
-            kind.encode(),
-            timestamp_of(events[0].time).encode(),
-            data,
-        )
-        now = str(int(time.time()))
-        signed = f"{id_}.{now}.".encode() + body
-        signatures = (base64.b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in self._secrets)
-        signature = " ".join(f"v1,{one}" for one in signatures)
-        return body, self._headers | {"webhook-id": id_, "webhook-timestamp": now, "webhook-signature": signature}
+        body = encode_body(kind, events[0].time, data)
+        return body, self._headers | signature_headers(id_, body, self._secrets, int(time.time()))
 
-    async def _post(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[int, str]:
-        """Send one signed POST request, and return the reply's status and its Retry-After header."""
+    async def _post(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[int, str, str]:
+        """Send one signed POST request, and return the reply's status and its headers Retry-After and Location."""
         body, headers = self._signed(events, bodies)
         self._session = self._session or aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=self.concurrency, ssl=self._tls),
@@ -181,7 +170,7 @@ class WebhookSender:
                 proxy=self._proxy,
                 proxy_headers=self._proxy_headers or None,
             ) as reply:
-                return reply.status, reply.headers.get("Retry-After", "")
+                return reply.status, reply.headers.get("Retry-After", ""), reply.headers.get("Location", "")
         except TimeoutError:
             raise DeliveryError(f"no answer within {ANSWER_S_MAX:g} s") from None
         except aiohttp.ClientHttpProxyError as error:

@@ -60,12 +60,15 @@ def test_a_proxy_passwords_of_any_letters_and_a_long_header_in_the_reply(tmp_pat
 @pytest.mark.parametrize(("status", "pause_s"), [(410, math.inf), (429, 900), (413, 900), (307, 900)])
 def test_a_refusal_says_how_long_to_wait(tmp_path, status, pause_s):
     async def scenario():
-        shop = Receiver(lambda *_: web.Response(status=status, headers={"Retry-After": "900", "Location": "/other"}))
+        shop = Receiver(
+            lambda *_: web.Response(status=status, headers={"Retry-After": "900", "Location": "/other?key=1"})
+        )
         async with shop, sender(tmp_path, shop.table()) as to:
             with pytest.raises(DeliveryError, match=str(status)) as raised:
                 await to.send([event(1, 5000)])
 
         assert (raised.value.pause_s, len(shop.requests)) == (pause_s, 1)
+        assert ("the location '/other'." in str(raised.value)) == (status == 307)
 
     run_scenario(scenario)
 

@@ -1,0 +1,172 @@
+"""Checks and reads the webhook requests that a relay sends. A receiver needs only `verify`, and no server extra.
+
+The format is that of Standard Webhooks (standardwebhooks.com). The relay signs with the functions in this module.
+"""
+
+import base64
+import hmac
+import time
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from raftpay.app.views import ChangeView, Timestamp
+from raftpay.errors import ConfigError, WebhookError
+from raftpay.ledger import AccountFlag, Change, TransferFlag
+from raftpay.ledger.query.changes import CHANGE_KINDS
+from raftpay.times import parse_time, timestamp_of
+
+__all__ = ["WebhookError", "WebhookEvent", "verify"]
+
+SECRET_RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'  # noqa: S105 - a command, not a secret
+_SECRET_BYTES_MIN: Final = 24
+TOLERANCE_S: Final = 300.0
+
+_Json = dict[str, Any]  # Any: decoded JSON.
+
+
+class WebhookEvent(Change, frozen=True, omit_defaults=True, gc=False):
+    """An event from a webhook. It is a Change, as `Client.changes` yields them, with integer amounts and times.
+
+    Webhooks do not carry a transaction's `conditions`, nor the `transfer_id` of balances, so these are empty.
+
+    kind: also `relay.test`, and `ledger.rewound`, on which you undo the events above its `sequence`.
+    rewind_to: for `ledger.rewound`, the cursor of the last event that survived.
+    is_truncated: the event was too large, so its records are missing. `Client.changes_page(after, limit=1,
+        rewinds=True)` returns it whole.
+    """
+
+    is_internal: bool = False
+    rewind_to: str = ""
+    is_truncated: bool = False
+    after: str = ""
+
+
+class WebhookEventView(ChangeView, omit_defaults=True, gc=False):
+    """An event of the change feed, or one of the relay's own: `ledger.rewound` and `relay.test`."""
+
+    rewind_to: Annotated[str, Meta(description="In `ledger.rewound`: undo the events above `sequence`.")] = ""
+    is_truncated: Annotated[bool, Meta(description="The event was too large, so its records are missing.")] = False
+    after: Annotated[str, Meta(description="The cursor before a truncated event.")] = ""
+    fetch: Annotated[str, Meta(description="The path at which a gateway returns a truncated event whole.")] = ""
+
+
+class WebhookBody(Struct):
+    """The body of a webhook request."""
+
+    type: Annotated[
+        str,
+        Meta(
+            description="The event's `kind`, or `batch` if `data` is a list. Skip kinds that you do not know.",
+            examples=[*CHANGE_KINDS, "ledger.rewound", "relay.test", "batch"],
+        ),
+    ]
+    timestamp: Timestamp
+    data: WebhookEventView | list[WebhookEventView]
+
+
+def verify(
+    body: bytes, headers: Mapping[str, str], secret: str, *, tolerance_s: float = TOLERANCE_S
+) -> list[WebhookEvent]:
+    """Check that a request comes from your relay, and return its events in order: one, or several for a batch.
+
+    body: the bytes of the request, as they arrived.
+    headers: its headers, in any case.
+    secret: the content of the relay's secret file. If it has several secrets, any of them will do.
+    tolerance_s: a request that was signed longer ago, or further in the future, is refused.
+
+    An event can arrive twice: skip those whose `cursor` you have stored. Raises WebhookError if the request is not
+    genuine or cannot be read, and ConfigError if `secret` is no secret.
+    """
+    keys = decode_secrets(secret, "secret")
+    if not isinstance(body, bytes | bytearray | memoryview):
+        raise TypeError(f"body: found {type(body).__name__}, expected the request's bytes, because these are signed")
+    given = {name.lower(): value for name, value in headers.items()}
+    try:
+        id_, sent, signatures = (given[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
+    except KeyError as error:
+        raise WebhookError(f"the header {error} is missing, so this is no request of a relay") from None
+    expected = [_signature(key, id_, sent, bytes(body)) for key in keys]
+    if not any(hmac.compare_digest(own, one) for own in expected for one in _bytes_of(signatures).split()):
+        raise WebhookError(
+            "the signature is wrong: check that the relay has this secret, and that the body is unchanged"
+        )
+    try:
+        if abs(age_s := time.time() - int(sent)) > tolerance_s:
+            raise WebhookError(
+                f"the request was signed {age_s:.0f} s ago, expected within {tolerance_s:g} s: it is replayed, or a "
+                "clock is wrong"
+            )
+        data = msgspec.json.decode(body)["data"]
+        return [_event_of(event) for event in (data if isinstance(data, list) else [data])]
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
+        raise WebhookError(f"the request is genuine, but it holds no event of raftpay: {error!r}") from error
+
+
+def decode_secrets(text: str, source: str) -> list[bytes]:
+    """Return the keys in a text with one secret on each line. Raises ConfigError, which names the `source`."""
+    try:
+        keys = [base64.b64decode(line.removeprefix("whsec_"), validate=True) for line in (text or "").split()]
+    except ValueError:
+        keys = []
+    if not keys or min(map(len, keys)) < _SECRET_BYTES_MIN:
+        expected = f"whsec_ and at least {_SECRET_BYTES_MIN} bytes in base64"
+        raise ConfigError(f"{source}: expected {expected} on each line. Make a secret with {SECRET_RECIPE}")
+    return keys
+
+
+def encode_body(kind: str, time_ns: int, data: bytes) -> bytes:
+    """Return the body of a request. `data` is the JSON of an event, or of a list of events."""
+    return b'{"type":"%b","timestamp":"%b","data":%b}' % (kind.encode(), timestamp_of(time_ns).encode(), data)
+
+
+def signature_headers(id_: str, body: bytes, keys: Sequence[bytes], now_s: int) -> dict[str, str]:
+    """Return the headers that sign a request with each of the keys."""
+    signatures = b" ".join(_signature(key, id_, str(now_s), body) for key in keys)
+    return {"webhook-id": id_, "webhook-timestamp": str(now_s), "webhook-signature": signatures.decode()}
+
+
+def _signature(key: bytes, id_: str, sent: str, body: bytes) -> bytes:
+    return b"v1," + base64.b64encode(hmac.digest(key, _bytes_of(f"{id_}.{sent}.") + body, "sha256"))
+
+
+def _bytes_of(header: str) -> bytes:
+    return header.encode(errors="replace")
+
+
+def _event_of(view: _Json) -> WebhookEvent:
+    """Undo what app/views.py does to an event. Fields and flags of later releases are left out."""
+    event = _with_balances(view, _nanoseconds(view["time"]))
+    event["time"] = _nanoseconds(view["time"])
+    if account := view.get("account"):
+        flags = _bits(AccountFlag, account["flags"])
+        event["account"] = account | {"flags": flags, "created_at": _nanoseconds(account["created_at"])}
+    if transfer := view.get("transfer"):
+        event["transfer"] = _transfer_of(transfer)
+    if whole := view.get("transaction"):
+        timestamp, legs = _nanoseconds(whole["time"]), [*map(_transfer_of, whole["legs"])]
+        event["transaction"] = _with_balances(whole, timestamp) | {
+            "legs": legs,
+            "conditions": [],
+            "timestamp": timestamp,
+        }
+    # Without `strict`, the strings that hold amounts become integers.
+    return msgspec.convert(event, WebhookEvent, strict=False)
+
+
+def _with_balances(view: _Json, timestamp: int) -> _Json:
+    return view | {"balances": {id_: one | {"timestamp": timestamp} for id_, one in view.get("balances", {}).items()}}
+
+
+def _transfer_of(view: _Json) -> _Json:
+    return view | {"flags": _bits(TransferFlag, view["flags"]), "timestamp": _nanoseconds(view["time"])}
+
+
+def _bits(kind: type[AccountFlag | TransferFlag], names: list[str]) -> int:
+    return sum(flag.value for name, flag in kind.__members__.items() if name.lower() in names)
+
+
+def _nanoseconds(text: str) -> int:
+    return parse_time(text).start
