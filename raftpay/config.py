@@ -291,13 +291,14 @@ def parse(text: str, path: Path) -> ClusterConfig:
     reader = _Reader(path)
     reader.check_keys("", document, _SECTIONS)
     cluster = reader.table("cluster", document)
-    reader.check_keys("cluster", cluster, ("id", "leader_zone", "step_aside", "replace_after_s"))
+    reader.check_keys("cluster", cluster, ("id", "leader_zone", "step_aside", "replace_after_s", "development"))
     after = ClusterConfig.__dataclass_fields__["replace_after_s"]
     tls = _tls(reader, document) if "tls" in document else None
+    is_development = _flag(reader, "cluster", "development", cluster)
     config = ClusterConfig(
         path=path,
         cluster_id=reader.text("cluster", "id", cluster, form=_NAME, expected=_NAME_FORM),
-        nodes=_nodes(reader, reader.table("nodes", document), has_tls=tls is not None),
+        nodes=_nodes(reader, reader.table("nodes", document), has_tls=tls is not None, may_be_one=is_development),
         leader_zone=_zone(reader, "cluster", "leader_zone", cluster),
         step_aside=_flag(reader, "cluster", "step_aside", {"step_aside": True} | cluster),
         replace_after_s=reader.number("cluster", after, cluster.get(after.name, after.default)),
@@ -329,6 +330,7 @@ def render_local(
         "# Created by `raftpay up`. All other keys have their defaults: cluster.example.toml lists and explains them.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
+        *(["development = true  # One node is not fault tolerant."] if len(ports) == 1 else []),
     ]
     for number, (peer, client) in enumerate(ports, start=1):
         lines += [
@@ -428,12 +430,13 @@ def _place(reader: _Reader, section: str, field: str, table: Mapping[str, object
     return url, None if key is None else reader.path.parent / key
 
 
-def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> dict[str, NodeConfig]:
+def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool, may_be_one: bool) -> dict[str, NodeConfig]:
     joining = [name for name, table in tables.items() if isinstance(table, dict) and table.get("joins") is True]
     count = sum(not (isinstance(table, dict) and table.get("spare")) for table in tables.values())
     if count <= NODES_MAX < len(tables):
         raise reader.error("nodes", "", f"found {len(tables)} nodes with the spares, expected at most {NODES_MAX}")
-    if count not in CLUSTER_SIZES and not (joining and NODES_MIN <= count <= NODES_MAX):
+    is_single = may_be_one and count == len(tables) == 1
+    if count not in CLUSTER_SIZES and not is_single and not (joining and NODES_MIN <= count <= NODES_MAX):
         raise reader.error(
             "nodes",
             "",

@@ -204,7 +204,7 @@ BAD_FILES = {
     ),
     "unknown_key_of_the_cluster": (
         replaced("[cluster]", '[cluster]\nname = "x"'),
-        "[cluster] name: unknown key; known are id, leader_zone, step_aside, replace_after_s",
+        "[cluster] name: unknown key; known are id, leader_zone, step_aside, replace_after_s, development",
     ),
     "leader_zone_without_a_node": (
         replaced("[cluster]", '[cluster]\nleader_zone = "rome"'),

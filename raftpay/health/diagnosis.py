@@ -125,6 +125,8 @@ def _summary(moment: ClusterMoment, findings: Sequence[Finding], pending: Sequen
         return "Nothing is known to be wrong."
     status = moment.status(leader)
     closed = ", but the ledger is read-only" if status is not None and not status.epoch.is_open else ""
+    if len(moment.nodes) == 1:
+        return f"The cluster is healthy{closed}. It has only the node {leader.name}, so it is not fault tolerant."
     return f"The cluster is healthy: all {len(moment.nodes)} nodes are up, and {leader.name} leads{closed}."
 
 

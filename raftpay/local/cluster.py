@@ -73,7 +73,7 @@ class LocalCluster:
             cluster.kill(cluster.wait_leader())
 
     directory: created if it does not exist.
-    nodes: 3 or 5 for a new cluster. None means the number in the existing file, or 3.
+    nodes: 3 or 5 for a new cluster, or 1 for development. None means the number in the existing file, or 3.
     spares: the number of additional spare nodes. None means the number in the existing file, or 0.
     base_port: peers listen on base_port + 1 …, clients connect to base_port + 101 …. None picks any free ports.
     settings: TOML sections appended to a new cluster.toml, such as "[raft]\\nheartbeat_s = 0.1".

@@ -7,7 +7,7 @@ stays down until someone starts it, because a silent restart would hide a failur
 import asyncio
 import contextlib
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Final
 
@@ -68,8 +68,10 @@ class Supervisor:
         self._answering: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
 
-    async def run(self) -> SupervisorExit:
+    async def run(self, *, before_stop: Callable[[], Awaitable[None]] | None = None) -> SupervisorExit:
         """Start the nodes, wait until they serve, and watch them until asked to stop. No process is left running.
+
+        `before_stop` ends what still needs the nodes.
 
         Raises LocalClusterError if the directory is in use, or if a node dies before the cluster is ready.
         """
@@ -85,6 +87,8 @@ class Supervisor:
             await asyncio.to_thread(cluster.start)
             await self._wait_ready()
             await self._watch()
+            if before_stop is not None:
+                await before_stop()
             return await self._stop()
         finally:
             await self._clean_up()

@@ -179,6 +179,9 @@ class Elections:
         self._state.forget_leader()
         self._reads.abandon(None)
         self._restart_timer()
+        if self._membership.is_majority(()):
+            self._unless_full(self._state.lead_alone)  # The only voter has nobody to ask.
+            return []
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
     def _may_campaign(self) -> bool:

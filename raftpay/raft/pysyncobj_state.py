@@ -174,6 +174,11 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         """Become the leader after winning the election. Raises DiskFullError if the no-op cannot be appended."""
         self._SyncObj__onBecomeLeader()
 
+    def lead_alone(self) -> None:
+        """Elect the only voter in the next term. Raises DiskFullError if the term or the no-op cannot be saved."""
+        self._SyncObj__setCurrentTerm(self.term + 1, self.selfNode.id)
+        self.lead()
+
     def vote(self, peer: str, message: RequestVote) -> Outgoing:
         """Vote for a candidate of this term if its log is up to date and no other has our vote (lines 922-943).
 
@@ -214,7 +219,9 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def tick_as_leader(self, *, fallback_timeout_s: float) -> None:
         """Step down if no majority has answered within `fallback_timeout_s` (lines 677-685; defect S15)."""
         self._SyncObj__conf.leaderFallbackTimeout = fallback_timeout_s
-        self.doTick(0.0)
+        # Without other voters, PySyncObj's commit loop would commit entries that are not fsynced yet.
+        if self._SyncObj__otherNodes:
+            self.doTick(0.0)
 
     def set_other_voters(self, names: Iterable[str]) -> None:
         """Set the peers that PySyncObj asks for votes, and whose silence makes a leader step down."""

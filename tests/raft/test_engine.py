@@ -38,6 +38,21 @@ def test_5_2_a_node_without_a_majority_does_not_even_raise_its_term(lab: Lab) ->
     assert lab.members["n1"].engine.term == 0
 
 
+def test_5_2_the_only_voter_elects_itself_and_commits_only_what_is_fsynced(clock: Clock) -> None:
+    lab = Lab(clock, size=1)
+    lab.run_s(2)
+    engine = lab.members["n1"].engine
+    assert (engine.is_ready, engine.term) == (True, 1)
+
+    index = engine.propose(b"payment", lambda *_: None)
+    clock.now_s += 5
+    engine.tick()
+    assert (engine.role, engine.commit_index) == (LEADER, index - 1)
+    lab.sync("n1")
+
+    assert engine.commit_index == index
+
+
 def test_5_2_one_voter_is_counted_once(clock: Clock) -> None:
     lab = Lab(clock, size=5)
     engine = lab.members["n1"].engine

@@ -225,6 +225,7 @@ def _headline(settings: CliSettings, view: ClusterSurvey) -> Text:
     kind = "TEST COPY of cluster " if any(status.epoch.is_copy for status in up) else "cluster "
     waiting = sum(bool(status.waits_for) for status in up)
     count = f": {len(up)} of {len(members)} nodes up, " + (f"{waiting} of them waiting, " if waiting else "")
+    count += "NOT FAULT TOLERANT, " if len(members) == 1 else ""
     line = Text.assemble(kind, (", ".join(clusters) or settings.cluster_id() or "?", "bold"), count)
     if view.leader is not None:
         epoch = f" in epoch {view.leader.epoch.number}" if view.leader.epoch.number > 1 else ""

@@ -19,6 +19,7 @@ from raftpay.admin.discovery import try_status
 from raftpay.errors import LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState, create_owned
 from raftpay.local.control import ControlRequest, send
+from raftpay.local.files import SECRET_NAME
 from raftpay.local.supervisor import Supervisor, SupervisorExit
 from raftpay_cli.command import CliCommand, data_option, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -36,7 +37,9 @@ EXIT_CODES: Final = {
 
 
 @click.command(cls=CliCommand)
-@click.option("--nodes", type=click.Choice(["3", "5"]), help="Size of a new cluster.  [default: 3]")
+@click.option(
+    "--nodes", type=click.Choice(["1", "3", "5"]), help="Size of a new cluster. 1 is not fault tolerant.  [default: 3]"
+)
 @click.option("--spares", type=click.IntRange(0, 2), help="Further nodes that replace a dead voter.  [default: 0]")
 @data_option
 @click.option(
@@ -53,6 +56,7 @@ EXIT_CODES: Final = {
     metavar="PORT",
     help="Of the HTTP API and the dashboard.  [default: as last time, or a free one]",
 )
+@click.option("--webhook", metavar="URL", help="Send the events there, signed with the secret in DIR/webhook.secret.")
 @lineage_option
 @pass_settings
 def up(
@@ -65,9 +69,10 @@ def up(
     found: bool,
     detach: bool,
     http_port: int | None,
+    webhook: str | None,
     lineage: int,
 ) -> int:
-    """Run a local cluster: three or five node processes, their data and logs in one directory.
+    """Run a local cluster: one, three or five node processes, their data and logs in one directory.
 
     The first time, DIR/cluster.toml is written with free ports and a new cluster id, and the cluster is bootstrapped.
     After that the file is used as it is, and missing data is an error, never the start of a new ledger.
@@ -85,23 +90,27 @@ def up(
         directory, nodes=int(nodes) if nodes else None, spares=spares, base_port=base_port, is_new=found
     )
     if detach:
+        given = {"lineage": lineage, "http-port": http_port, "webhook": webhook}
         return _detach(
-            settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
+            settings, cluster, [f"--{name}={value}" for name, value in given.items() if value is not None], webhook
         )
     # Import late, because `down` and `--detach` need no HTTP server.
     from raftpay.lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
     from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
+    from raftpay.local.relay import LocalRelay  # noqa: PLC0415
 
     gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), DashboardTester(cluster)
+    relay = LocalRelay(cluster, webhook, say=say)
 
     def on_ready(leader: str) -> None:
         gateway.start(tester.routes())
-        _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names})
+        relay.start()
+        _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names}, webhook)
         say(_next_steps(cluster.directory, ending="Ctrl-C here stops the cluster."))
 
     async def supervise() -> SupervisorExit:
-        async with contextlib.aclosing(tester), contextlib.aclosing(gateway):
-            return await Supervisor(cluster, say=say, on_ready=on_ready).run()
+        async with contextlib.aclosing(tester), contextlib.aclosing(gateway), contextlib.aclosing(relay):
+            return await Supervisor(cluster, say=say, on_ready=on_ready).run(before_stop=relay.aclose)
 
     return settings.mark_done("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])
 
@@ -130,7 +139,9 @@ def _check_not_running(directory: Path) -> None:
     )
 
 
-def _show_ready(settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
+def _show_ready(
+    settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None], webhook: str | None
+) -> None:
     status = try_status(cluster.address(leader), cluster.config.certificate)
     spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
     nodes: list[dict[str, Any]] = [
@@ -167,6 +178,10 @@ def _show_ready(settings: CliSettings, cluster: LocalCluster, leader: str, pids:
             if node["metrics"]:
                 yield Text(f"metrics of {node['name']}: {node['metrics']}")
         yield f"dashboard and HTTP API: {cluster.gateway_url}"
+        if webhook:
+            yield Text(f"webhooks are signed with the secret in {os.path.relpath(cluster.directory / SECRET_NAME)}")
+        if len(nodes) == 1:
+            yield Text("One node is NOT FAULT TOLERANT: its data survives a restart, but not its disk.", style="yellow")
 
     emit(value, is_json=settings.is_json, table=tables)
     sys.stdout.flush()
@@ -188,7 +203,7 @@ def _next_steps(directory: Path, *, ending: str) -> str:
     return "\n".join(lines)
 
 
-def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) -> int:
+def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str], webhook: str | None) -> int:
     """Run `raftpay up` again as a background process in a new session, and wait until its cluster is ready."""
     # Open the directory once now, so that any problem with it is shown to the user and not only in the log file.
     cluster.open()
@@ -215,7 +230,7 @@ def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) ->
             raise LocalClusterError(f"the local cluster did not start: {died[0].name} died; see {died[0].log}")
         assert answer.leader is not None
         settings.mark_done(f"The local cluster in {cluster.directory} runs in the background.")
-        _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes})
+        _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes}, webhook)
         say(_next_steps(cluster.directory, ending="`raftpay down` stops the cluster."))
         return ExitCode.OK
     logged = log.read_text(errors="replace").strip().removeprefix("Error: ")
