@@ -1,4 +1,4 @@
-"""pytest fixtures that give an application's tests a real local cluster. They are available once raftpay is installed.
+"""pytest fixtures that give an application's tests a ledger, in memory or on nodes. Installing raftpay adds them.
 
 Every run of pytest loads this module, so the rest of raftpay is imported only when a test asks for a fixture.
 """
@@ -13,6 +13,27 @@ import pytest
 if TYPE_CHECKING:
     from raftpay.client import Client
     from raftpay.local.cluster import LocalCluster
+    from raftpay.testing import InMemoryClient
+    from raftpay.testing.gateway import GatewayServer
+
+
+@pytest.fixture
+def raftpay_memory() -> Iterator["InMemoryClient"]:
+    """An InMemoryClient with an empty ledger for this test alone. It needs no nodes and no server extra."""
+    from raftpay.testing import InMemoryClient  # noqa: PLC0415  see the top of the file
+
+    with InMemoryClient() as client:
+        yield client
+
+
+@pytest.fixture
+def raftpay_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator["GatewayServer"]:
+    """One node with an empty ledger for this test alone, with the HTTP API at `url`, and `send_webhooks_to(url)`."""
+    _check_server_extra()
+    from raftpay.testing.gateway import GatewayServer  # noqa: PLC0415  see the top of the file
+
+    with GatewayServer(tmp_path_factory.mktemp("raftpay")) as gateway:
+        yield gateway
 
 
 @pytest.fixture(scope="session")
@@ -36,7 +57,7 @@ def raftpay_client(raftpay_cluster: "LocalCluster") -> Iterator["Client"]:
         yield client
 
 
-def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
+def _check_server_extra() -> None:
     # If the server's dependencies are missing, fail the test. Skipping would let CI pass without running it.
     if find_spec("pysyncobj") is None:
         pytest.fail(
@@ -44,6 +65,10 @@ def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
             "pip install '.[server]' in its source folder",
             pytrace=False,
         )
+
+
+def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
+    _check_server_extra()
     from raftpay.local.cluster import LocalCluster  # noqa: PLC0415  see the top of the file
 
     cluster = LocalCluster(folder)

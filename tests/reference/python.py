@@ -11,12 +11,14 @@ from enum import Enum
 from typing import Any
 
 import raftpay
-from raftpay import config, pytest_plugin
+from raftpay import config, pytest_plugin, testing, webhooks
 from raftpay.client.async_client import Aim, How
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.results import Result
+from raftpay.ledger.types import TransferDetails
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.timeline import ClusterEvent
+from raftpay.testing.gateway import GatewayServer
 from tests.reference.markdown import members, one_line, prose, table
 
 # The members of `LocalCluster` with which a test injects faults and watches their effect.
@@ -37,21 +39,35 @@ def blocks() -> Iterator[str]:
     yield from _class(raftpay.AsyncClient)
     yield from _class(raftpay.Client, omitted=frozenset(dir(raftpay.AsyncClient)))
     yield "It has the methods of `AsyncClient`, without `await`."
-    for options in (Aim, How):
+    for options in (Aim, How, TransferDetails):
         yield from _class(options)
     yield "## Functions"
     for name, function in [*((item.__name__, item) for item in functions), ("config.load", config.load)]:
-        yield from (f"### {name}", _code(_signature(function, name)), prose(function.__doc__))
+        yield from _function(function, name)
     for title, classes in {"Types": types, "Exceptions": errors}.items():
         yield f"## {title}"
         for kind in classes:
             yield from _class(kind)
+    yield "## raftpay.webhooks"
+    yield from _function(webhooks.verify, "verify")
+    yield from (*_class(webhooks.WebhookEvent), *_class(webhooks.WebhookError))
+    yield "## raftpay.testing"
+    yield from _class(testing.InMemoryClient, omitted=frozenset(dir(raftpay.Client)))
+    yield from _class(
+        testing.AsyncInMemoryClient, omitted=frozenset(dir(testing.InMemoryClient) + dir(raftpay.AsyncClient))
+    )
+    yield from _class(testing.InMemoryLedger, omitted=frozenset(dir(testing.InMemoryClient)))
+    yield from (*_function(testing.webhook_request, "webhook_request"), *_class(GatewayServer))
     yield "## pytest fixtures"
     fixtures = {name: item for name, item in vars(pytest_plugin).items() if name.startswith("raftpay_")}
     yield table(["fixture", "gives"], [(f"`{name}`", item.__doc__) for name, item in fixtures.items()])
     yield from ("### LocalCluster", "The cluster fixtures give this class, from `raftpay.local.cluster`.")
     yield from _methods(LocalCluster, frozenset(vars(LocalCluster).keys() - FOR_TESTS))
     yield from _class(ClusterEvent)
+
+
+def _function(function: Any, name: str) -> Iterator[str]:
+    yield from (f"### {name}", _code(_signature(function, name)), prose(function.__doc__))
 
 
 def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:

@@ -1,0 +1,130 @@
+"""The real clients, connected to an InMemoryLedger by a transport that has no socket.
+
+Only the transport differs from a client of a cluster, so arguments, outcomes and errors are the same.
+"""
+
+import asyncio
+from functools import partial
+from typing import Any, Final, Self
+
+from raftpay.client import AsyncClient, Client
+from raftpay.client.connection import Connection, ConnectionPool
+from raftpay.errors import Rejected
+from raftpay.protocol import Operations
+from raftpay.server.callers import LOCAL, Caller
+from raftpay.server.calls import Call
+from raftpay.server.rpc_calls import RpcCall, begin_request
+from raftpay.testing.ledger import InMemoryLedger
+from raftpay.wire.rpc import RpcDecoder, RpcRequest
+from raftpay.wire.tls import OutgoingTls
+
+# Error messages show this as the node's address. Nothing ever connects to it.
+_ADDRESS: Final = "in-memory:1"
+# The ledger answers a long poll at once, so this delay keeps a waiting reader from spinning.
+_POLL_S: Final = 0.01
+
+
+class _Transport(asyncio.Transport):
+    """Carries a connection's requests to the ledger. Towards the ledger, it is the client's RpcConnection."""
+
+    caller, in_flight, sent_several, is_full = LOCAL, 0, False, False
+
+    def __init__(self, ledger: InMemoryLedger, connection: Connection) -> None:
+        super().__init__()
+        self.lineage: int | None = None
+        self.last_write: Call | None = None
+        self._ledger, self._connection = ledger, connection
+        self._loop, self._decoder, self._is_closing = asyncio.get_running_loop(), RpcDecoder(), False
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        for request in self._decoder.feed(bytes(data)):
+            assert isinstance(request, RpcRequest)
+            is_feed = request.method == Operations.packed_changes.name
+            if is_feed and Operations.packed_changes.request_decoder.decode(request.params).wait_s:
+                self._loop.call_later(_POLL_S, self._deliver, request)
+            else:
+                self._loop.call_soon(self._deliver, request)
+
+    def _deliver(self, request: RpcRequest) -> None:
+        if not self._is_closing:
+            begin_request(self._ledger._begin, RpcCall(self, request.message_id, len(request.params)), request)
+
+    def send(self, response: bytes) -> None:
+        # The response waits for the next turn of the loop, because the ledger's lock is held now.
+        self._loop.call_soon(self._connection.data_received, response)
+
+    def identify(self, caller: Caller) -> None:
+        self.caller = caller
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def abort(self) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            self._loop.call_soon(self._connection.connection_lost, None)
+
+
+class _Pool(ConnectionPool):
+    def __init__(
+        self, ledger: InMemoryLedger, *arguments: Any, **options: Any
+    ) -> None:  # Any: those of the base class.
+        super().__init__(*arguments, **options)
+        self._ledger = ledger
+
+    async def _open_connection(self, address: str, tls: OutgoingTls | None) -> Connection:
+        connection = Connection(address, self._timeouts)
+        connection.connection_made(_Transport(self._ledger, connection))
+        return connection
+
+
+class _LedgerControls:
+    """The methods that both in-memory clients add."""
+
+    ledger: InMemoryLedger
+
+    @classmethod
+    def from_env(cls, **options: Any) -> Self:
+        """Raise Rejected, because an in-memory client has no cluster to find."""
+        raise Rejected(f"an in-memory client has no cluster to find: call {cls.__name__}()", code="usage")
+
+    def advance(self, seconds: float) -> None:
+        """Move the ledger's clock forward, so that holds expire and days end."""
+        self.ledger.advance(seconds)
+
+    def lose_next_reply(self) -> None:
+        """Let the next write take effect, but raise OutcomeUnknown to its caller."""
+        self.ledger.lose_next_reply()
+
+    def lose_next_request(self) -> None:
+        """Let the next write have no effect, and raise OutcomeUnknown to its caller."""
+        self.ledger.lose_next_request()
+
+    def refuse_next_request(self) -> None:
+        """Let the next write have no effect, and fail as it would in a cluster without a leader: with NotCommitted."""
+        self.ledger.refuse_next_request()
+
+
+class AsyncInMemoryClient(_LedgerControls, AsyncClient):
+    """An AsyncClient whose ledger is in this process. It is otherwise like InMemoryClient."""
+
+    def __init__(self, ledger: InMemoryLedger | None = None) -> None:
+        super().__init__([_ADDRESS])
+        self.ledger = InMemoryLedger() if ledger is None else ledger
+        self._make_pool = partial(_Pool, self.ledger)
+        self._router.retries = False
+
+
+class InMemoryClient(_LedgerControls, Client):
+    """A Client whose ledger is in this process, with the real rules. It needs no nodes, ports or server extra.
+
+    ledger: the `ledger` of another in-memory client, to share it. By default the client gets a new, empty one.
+
+    It may do everything, like a client of a cluster without TLS. Methods about nodes, tokens and recovery, such as
+    `status`, raise Rejected. Concurrent calls that share a request also share an injected failure.
+    """
+
+    def __init__(self, ledger: InMemoryLedger | None = None) -> None:
+        super().__init__([_ADDRESS])
+        self._client = inner = AsyncInMemoryClient(ledger)
+        self.ledger = inner.ledger

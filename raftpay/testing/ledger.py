@@ -1,0 +1,160 @@
+"""InMemoryLedger, which answers a client's requests as a node does, but has no log, no disk and no peers.
+
+It decodes, checks, applies and answers with the node's own code, so it has no rules of its own that could differ.
+"""
+
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Generator
+from datetime import datetime
+from enum import Enum
+from typing import Any, Final
+
+from msgspec import Raw
+
+from raftpay.client.arguments import invalid
+from raftpay.client.datetimes import to_datetime, to_nanoseconds
+from raftpay.errors import NotCommitted, ProtocolError, Rejected, TooLargeError
+from raftpay.ledger import LOCAL_CALLER, TIME_MAX, Ledger, Results
+from raftpay.ledger.command_codec import read_command
+from raftpay.ledger.records import TransactionResults
+from raftpay.ledger.slices import run_slices
+from raftpay.protocol import LedgerClock, Operation, Operations, Role, Welcome
+from raftpay.protocol.ledger_state import LedgerState
+from raftpay.server.calls import INVALID, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
+from raftpay.server.ledger_actions import ActionRequest, check_action
+from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
+from raftpay.server.query_replies import period_lock, strip_lineage
+from raftpay.server.requests import CheckedRequest, build_command, with_caller
+from raftpay.server.write_replies import find_receipts, transaction_ids
+from raftpay.wire.loop_thread import real_lock
+from raftpay.wire.rpc import MESSAGE_BYTES_MAX
+
+# The clock stays a day short of the ledger's limit, so that events still get their timestamps.
+_CLOCK_MAX: Final = TIME_MAX - 86_400 * 10**9
+
+
+class _Failure(Enum):
+    """A failure that a test has ordered for the next write: its error code and message."""
+
+    REPLY_LOST = UNKNOWN, "the test has called lose_next_reply()"
+    REQUEST_LOST = UNKNOWN, "the test has called lose_next_request()"
+    UNREACHABLE = UNAVAILABLE, "the test has called refuse_next_request()"
+
+
+class InMemoryLedger:
+    """An empty ledger in this process. Several in-memory clients may share it, from any thread or event loop.
+
+    now: if given, the ledger's clock stands at this time until `advance` moves it. Otherwise the clock runs.
+    """
+
+    def __init__(self, *, now: datetime | None = None) -> None:
+        self._ledger, self._lock = Ledger(), real_lock()
+        # The ledger's clock is `_clock_ns() + _offset_ns`.
+        self._clock_ns: Callable[[], int] = time.time_ns if now is None else lambda: 0
+        self._offset_ns = 0 if now is None else to_nanoseconds(now)
+        if not 0 <= self._offset_ns <= _CLOCK_MAX:
+            raise invalid("now", f"found {now}, expected a time between the years 1970 and 2262")
+        self._failures: deque[_Failure] = deque()
+        # The id is random, as a cluster's is, so that another ledger's cursor is noticed.
+        self._bootstrap_id = secrets.randbits(47) + 1
+        self._command_count = 0
+
+    @property
+    def now(self) -> datetime:
+        """The ledger's present time, in UTC."""
+        return to_datetime(self._now_ns())
+
+    def advance(self, seconds: float) -> None:
+        """Move the ledger's clock forward, so that holds expire and days end."""
+        with self._lock:
+            if type(seconds) not in (int, float) or not 0 <= seconds * 10**9 <= _CLOCK_MAX - self._now_ns():
+                raise invalid("seconds", f"found {seconds!r}, expected a number from 0 on that stays before 2262")
+            # Events take a nanosecond each, so the ledger may be ahead of a clock that stands still.
+            self._offset_ns = self._now_ns() + round(seconds * 10**9) - self._clock_ns()
+
+    def lose_next_reply(self) -> None:
+        """Let the next write take effect, but raise OutcomeUnknown to its caller."""
+        self._failures.append(_Failure.REPLY_LOST)
+
+    def lose_next_request(self) -> None:
+        """Let the next write have no effect, and raise OutcomeUnknown to its caller."""
+        self._failures.append(_Failure.REQUEST_LOST)
+
+    def refuse_next_request(self) -> None:
+        """Let the next write have no effect, and fail as it would in a cluster without a leader: with NotCommitted."""
+        self._failures.append(_Failure.UNREACHABLE)
+
+    def _begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
+        """Answer or refuse one request. This takes the place of the node's Service.begin."""
+        with self._lock:
+            try:
+                request = read()
+                while (due_ns := self._ledger.next_expiry) is not None and due_ns <= self._now_ns():
+                    self._apply([])
+                self._handle(call, operation, request)
+            except TooLargeError as error:
+                call.refuse(TOO_LARGE, str(error))
+            except ProtocolError as error:
+                call.refuse(INVALID, str(error))
+
+    def _handle(self, call: Call, operation: Operation[Any, Any], request: Any) -> None:  # Any: the operation's type.
+        if isinstance(request, CheckedRequest):
+            self._write(call, request, is_single=False)
+        elif isinstance(request, ActionRequest):
+            self._write(call, check_action(request, LOCAL_CALLER), is_single=True)
+        elif operation in QUERIES:
+            self._query(call, QUERIES[operation].answer, request, MESSAGE_BYTES_MAX)
+        elif operation in (Operations.changes, Operations.packed_changes):
+            self._query(call, changes_page, request, None)
+        elif operation is Operations.clock:
+            call.answer(LedgerClock(self._now_ns(), period_lock(self._ledger).offset_minutes))
+        elif operation is Operations.greet:
+            call.answer(Welcome(standing=LedgerState.LIVE.value, roles=tuple(role.value for role in Role)))
+        else:
+            call.refuse(UNSUPPORTED, "an in-memory ledger has no nodes and no tokens. Use the fixture raftpay_cluster")
+
+    def _write(self, call: Call, request: CheckedRequest, *, is_single: bool) -> None:
+        # A part of a long list must not take effect after the part before it has failed.
+        earlier, call.connection.last_write = call.connection.last_write, call
+        if request.after is not None and (earlier is None or earlier.message_id != request.after or earlier.is_refused):
+            call.refuse(UNAVAILABLE, "the request that this one is to follow has failed")
+            return
+        if self._failures:
+            failure = self._failures.popleft()
+            if failure is _Failure.REPLY_LOST:
+                self._apply([with_caller(request, LOCAL_CALLER)])
+            call.refuse(*failure.value)
+            return
+        (answer,) = self._apply([with_caller(request, LOCAL_CALLER)])
+        if isinstance(answer, TransactionResults):
+            # The ledger gives no receipt for a retry, so that is looked up.
+            receipts = [
+                Raw(receipt) if receipt else run_slices(find_receipts(self._ledger, [id_], ""))[0]
+                for id_, receipt in zip(transaction_ids(request), answer.receipts, strict=True)
+            ]
+            call.answer((answer.timestamp, bytes(answer.results), receipts))
+        else:
+            call.answer((answer.timestamp, answer.results[0] if is_single else bytes(answer.results)))
+
+    def _query(self, call: Call, answer: QueryFunction, request: Any, size_bytes_max: int | None) -> None:
+        context = QueryContext(self._command_count, bootstrap_id=self._bootstrap_id)
+        try:
+            reply = answer(self._ledger, context, strip_lineage(request, 0))
+            reply = run_slices(reply) if isinstance(reply, Generator) else reply
+        except Rejected as error:
+            call.refuse(f"{INVALID}/{error.code}", str(error))
+        except NotCommitted as error:
+            call.refuse(UNAVAILABLE, str(error))
+        except ValueError as error:
+            call.refuse(INVALID, f"query.{error}")
+        else:
+            call.answer(reply, size_bytes_max=size_bytes_max)
+
+    def _apply(self, requests: list[CheckedRequest]) -> list[Results]:
+        self._command_count += 1
+        return self._ledger.apply(read_command(build_command(self._now_ns(), requests)))
+
+    def _now_ns(self) -> int:
+        return max(self._clock_ns() + self._offset_ns, self._ledger.time + 1)
