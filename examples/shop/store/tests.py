@@ -1,0 +1,53 @@
+"""The shop's tests, against a ledger in memory."""
+
+from django.conf import settings
+from django.test import TestCase, override_settings
+
+from raftpay import OutcomeUnknown
+from raftpay.testing import InMemoryClient, webhook_request
+from store.ledger import send_pending
+from store.models import HOLD_S, Order, place_order, top_up
+
+
+@override_settings(WEBHOOK_SECRET="whsec_" + "A" * 44)
+class OrderTests(TestCase):
+    def setUp(self):
+        self.ledger = self.enterContext(InMemoryClient())
+        self.ann = top_up("ann", 5000)
+
+    def state(self, order):
+        send_pending(self.ledger)
+        return Order.objects.get(id=order.id).state
+
+    def available(self):
+        return self.ledger.lookup_accounts([self.ann.wallet])[0].available
+
+    def test_an_order_is_paid_and_refunded(self):
+        order = Order(id=self.client.post("/orders", {"customer": "ann", "cents": 2000}).json()["id"])
+        assert (self.state(order), self.available()) == ("reserved", 3000)
+        assert self.client.post(f"/orders/{order.id}/ship").status_code == 202
+        assert self.client.post(f"/orders/{order.id}/cancel").status_code == 409
+        assert self.state(order) == "paid"
+        assert self.client.post(f"/orders/{order.id}/refund").status_code == 202
+        assert (self.state(order), self.available()) == ("refunded", 5000)
+
+    def test_an_order_without_funds_is_declined(self):
+        assert self.state(place_order(self.ann, 5001)) == "declined"
+
+    def test_a_lost_reply_reserves_once(self):
+        send_pending(self.ledger)
+        order = place_order(self.ann, 2000)
+        self.ledger.lose_next_reply()
+        with self.assertRaises(OutcomeUnknown):  # noqa: PT027 - Django's runner has no pytest
+            send_pending(self.ledger)
+        assert (self.state(order), self.available()) == ("reserved", 3000)
+
+    def test_an_order_expires_with_its_hold(self):
+        order = place_order(self.ann, 2000)
+        send_pending(self.ledger)
+        self.ledger.advance(HOLD_S)
+        for change in self.ledger.changes(follow=False):
+            body, headers = webhook_request(change, settings.WEBHOOK_SECRET)
+            assert self.client.post("/raftpay", body + b" ", "application/json", headers=headers).status_code == 400
+            assert self.client.post("/raftpay", body, "application/json", headers=headers).status_code == 204
+        assert (self.state(order), self.available()) == ("expired", 5000)
