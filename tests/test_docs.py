@@ -343,5 +343,5 @@ def test_the_loop_that_pays_an_order_ends_if_the_ledger_is_restored_meanwhile() 
         names: dict[str, Any] = {"client": client, "Transfer": Transfer}  # Any: what a program defines
         exec(example.partition("\norder = ")[0], names)
 
-        with pytest.raises(OutcomeUnknown, match="an earlier attempt may have happened"):
+        with pytest.raises(OutcomeUnknown, match="An earlier attempt got no answer and may have happened"):
             names["pay_order"](Transfer("order", "shop", "till", 1))
