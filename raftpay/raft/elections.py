@@ -181,6 +181,8 @@ class Elections:
         self._restart_timer()
         if self._membership.is_majority(()):
             self._unless_full(self._state.lead_alone)  # The only voter has nobody to ask.
+            if self._state.role == LEADER:
+                self._events.note("elected", f"is elected in term {self._state.term} as the only voter")
             return []
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
