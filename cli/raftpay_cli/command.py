@@ -11,9 +11,9 @@ import copy
 import difflib
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import click
 
@@ -187,6 +187,8 @@ class CliGroup(click.Group):
 
     command_class = CliCommand
     group_class = type
+    # These words are no commands, but people try them. Each maps to what the error message suggests.
+    synonyms: ClassVar[Mapping[str, str]] = {}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         rest = super().parse_args(ctx, list(args))
@@ -197,8 +199,9 @@ class CliGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
-        if not name.startswith("-") and name not in self.list_commands(ctx):
-            nearest = difflib.get_close_matches(name, self.list_commands(ctx), n=1)
+        if not name.startswith("-") and name not in self.list_commands(ctx) and not ctx.resilient_parsing:
+            synonym = self.synonyms.get(name)
+            nearest = [synonym] if synonym else difflib.get_close_matches(name, self.list_commands(ctx), n=1)
             meant = (
                 f", did you mean {nearest[0]!r}?"
                 if nearest
@@ -226,6 +229,17 @@ def data_option(function: Callable[..., int]) -> Callable[..., int]:
         type=click.Path(path_type=Path, file_okay=False),
         metavar="DIR",
         help="Directory of the local cluster.  [default: that of --config, else ./raftpay-data]",
+    )(function)
+
+
+def log_format_option(function: Callable[..., int]) -> Callable[..., int]:
+    """Add the option --log-format to a command that runs a node, a gateway or a relay."""
+    return click.option(
+        "--log-format",
+        type=click.Choice(["text", "json"]),
+        default="text",
+        envvar="RAFTPAY_LOG_FORMAT",
+        help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
     )(function)
 
 

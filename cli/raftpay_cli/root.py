@@ -13,8 +13,8 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import Sequence
-from typing import Any, Final, NoReturn
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 
 import click
 
@@ -25,6 +25,9 @@ from raftpay_cli.command import CliGroup, global_options
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import error_text, printable, secure, write_error_of
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 # The help line of each command is kept here, so that `raftpay --help` is fast and imports no command module.
 SECTIONS: Final = {
@@ -126,6 +129,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
 def _explain(error: BaseException) -> ExitCode:
     """Print on stderr the error that ended the command, and return the matching exit code."""
     match error:
+        case SystemExit(code=code) if os.environ.get("_RAFTPAY_COMPLETE"):
+            # This is how click ends once it has printed a completion script or the completions of a word.
+            return ExitCode.USAGE if code else ExitCode.OK
         case click.ClickException():
             error.show()
             return ExitCode.USAGE
@@ -177,6 +183,22 @@ def main() -> NoReturn:
 
 class RootGroup(CliGroup):
     """The top-level click group, which imports a command's module only when that command is called."""
+
+    synonyms: ClassVar[Mapping[str, str]] = {
+        "bootstrap": "found",
+        "gateway": "serve",
+        "help": "--help",
+        "token": "access",
+        "version": "--version",
+        "webhook": "relay",
+    }
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+        """Complete a command's name or a global option. Unlike click's version, this imports no command."""
+        from click.shell_completion import CompletionItem  # noqa: PLC0415 - only a Tab needs it
+
+        names = [CompletionItem(name, help=line) for name, line in COMMANDS.items() if name.startswith(incomplete)]
+        return names + click.Command.shell_complete(self, ctx, incomplete)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

@@ -327,3 +327,19 @@ def test_a_wrapper_can_override_where_an_export_goes(capsys: pytest.CaptureFixtu
 
     assert "b" in map(str, context.params.values())
     assert "Only the last one is used" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "offered"),
+    [("raftpay lo", "plain,local\n"), ("raftpay access a", "plain,add\n"), ("raftpay nothing x", "")],
+)
+def test_the_shell_completes_a_word(words: str, offered: str) -> None:
+    environment = {"_RAFTPAY_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
+
+    result = CliRunner().invoke(root, env=environment)
+
+    assert (result.exit_code, result.stdout.lstrip(), result.stderr) == (0, offered, "")
+
+
+def test_a_word_that_people_try_leads_to_the_command_for_it() -> None:
+    assert "did you mean 'access'?" in raftpay("token").stderr
