@@ -1,7 +1,7 @@
-"""A node's logging, built on the standard library: one line per event on stderr, as `key=value` text or as JSON.
+"""The logging of nodes, gateways and relays: one line per event on stderr, as `key=value` text or as JSON.
 
-Modules log with `logging.getLogger("raftpay.<package>")`, and `log_line` adds fields by keyword. Only server/process.py
-installs the handler, so a program that uses raftpay as a library keeps its own logging.
+Modules log with `logging.getLogger("raftpay.<package>")`, and `log_line` adds fields by keyword. Only those processes
+install a handler, so a program that uses raftpay as a library keeps its own logging.
 """
 
 import json

@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Unpack, cast
 
 from raftpay import protocol as rows
@@ -153,6 +154,7 @@ class AdminMethods(ClientCore):
         without: Sequence[Right] = (),
         extra: Sequence[ExtraRight] = (),
         token: str = "",
+        expires: datetime | None = None,
         deadline_s: float | None = None,
     ) -> str:
         """Grant a role to a person or program, and return its token. The cluster stores only the token's hash.
@@ -163,6 +165,7 @@ class AdminMethods(ClientCore):
         extra: a right to add: "force" to a payer for all accounts (to send FORCED transfers), or "relay" to a reader
             (to keep a relay's positions in the cluster).
         token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.
+        expires: when the token stops working, by the ledger's clock and on open connections too. It needs a zone.
 
         Raises Rejected if the name has or had access. After OutcomeUnknown, remove the name and choose another.
         """
@@ -173,8 +176,11 @@ class AdminMethods(ClientCore):
         token = token or new_token(name)
         sent = name, role, hashlib.sha256(token.encode()).digest(), accounts
         rights = (*without,), (*extra,)
-        request = rows.NarrowAccess(*sent, *rights) if any(rights) else cast(rows.NarrowAccess, rows.NewAccess(*sent))
-        _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)
+        # Older nodes reject fields that they do not know, so send the shortest form that says everything.
+        request = rows.NarrowAccess(*sent, *rights) if any(rights) else rows.NewAccess(*sent)
+        if expires is not None:
+            request = rows.ExpiringAccess(*sent, *rights, _expiry_ns(expires))
+        _, number = await self._ask(Operations.add_access, cast(rows.ExpiringAccess, request), deadline_s=deadline_s)
         check_known(ACCESS_RESULTS, bytes([number]))
         result = ACCESS_RESULTS.members[number]
         if not result.is_ok:
@@ -184,3 +190,9 @@ class AdminMethods(ClientCore):
     async def remove_access(self, name: str, *, deadline_s: float | None = None) -> None:
         """Permanently revoke the token and all certificates of `name`. Its open connections lose access at once."""
         await self._ask(Operations.remove_access, rows.AccessName(name), deadline_s=deadline_s)
+
+
+def _expiry_ns(expires: datetime) -> int:
+    if not isinstance(expires, datetime) or expires.utcoffset() is None or not 1970 < expires.year < 2262:
+        raise invalid("expires", f"found {expires!r}, expected a future datetime with a zone, before the year 2262")
+    return (expires - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1) * 1000

@@ -26,6 +26,7 @@ from raftpay.gateway.limits import ConnectionsByToken, Limits, TokenScheduler
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
+from raftpay.gateway.request_log import REQUEST_ID, RequestLog
 from raftpay.gateway.routes import HEADERS, LINEAGE, ApiCall, HeadAnswered, Route, RouteTable, path_of
 from raftpay.gateway.site import StaticSite
 from raftpay.protocol.ledger_state import LedgerState, state_of
@@ -52,6 +53,8 @@ class GatewayOptions:
     prefix: str = ""
     # The proxies whose X-Forwarded-For header is believed.
     trusted_proxies: Sequence[Network] = ()
+    # True if every request is logged, and its reply carries a request id.
+    has_access_log: bool = False
 
 
 class Gateway:
@@ -75,21 +78,37 @@ class Gateway:
         self._unauthenticated = FairShare()
         self.connections: Final = ConnectionsByToken()
         self._admission, self._exposure = AdmittedLineage(options.lineage), ExposureWarning()
+        self._request_log = RequestLog(options.trusted_proxies, logs_all=options.has_access_log)
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
-        began_s, code, path = time.monotonic(), "ok", path_of(request.raw_path, self.options.prefix)
+        began_s, path = time.monotonic(), path_of(request.raw_path, self.options.prefix)
+        request_id, status, refusal = self._request_log.id_of(request), 0, None
         try:
-            reply = await self._answer(request, path)
+            reply = await self._answer(request, path, request_id)
+            status = reply.status
         except Exception as error:  # noqa: BLE001 - the end of this request's task
             found = error if isinstance(error, ProblemError) else _fault(request)
-            code = found.problem.code
+            refusal, status = found.problem, found.problem.status
             reply = try_outage_event(request, path, found.problem) or reply_of(found)
             del found  # The error's traceback would keep this frame, and so the request body, alive.
         finally:
-            self._counts.add(request.method, path, code, time.monotonic() - began_s)
+            seconds = time.monotonic() - began_s
+            self._counts.add(request.method, path, "ok" if refusal is None else refusal.code, seconds)
+            if request_id or refusal is not None:
+                caller = self._caller_of(request)
+                self._request_log.write(
+                    request, request_id=request_id, caller=caller, status=status, problem=refusal, seconds=seconds
+                )
+        if request_id and not reply.prepared:
+            reply.headers[REQUEST_ID] = request_id
         if self._feeds.is_ended:
             reply.force_close()
         return reply
+
+    def _caller_of(self, request: web.BaseRequest) -> str:
+        """Return the name of the request's token if the nodes have accepted it, or else ""."""
+        name, dot, _ = (token := request.headers.get("Authorization", "").rpartition(" ")[2]).partition(".")
+        return name if dot and token in self._clients.logins.accepted else ""
 
     @property
     def is_busy(self) -> bool:
@@ -107,7 +126,7 @@ class Gateway:
     def _time(self) -> TokenScheduler:
         return TokenScheduler()
 
-    async def _answer(self, request: web.BaseRequest, path: str) -> web.StreamResponse:
+    async def _answer(self, request: web.BaseRequest, path: str, request_id: str) -> web.StreamResponse:
         method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
             self._exposure.look_at(request)
@@ -130,7 +149,7 @@ class Gateway:
                 self.connections.assign(request.transport, token)
             self._count_request(self._requests, token)
             try:
-                work = self._serve(request, route, id_, token, lineage=lineage)
+                work = self._serve(request, route, id_, token, lineage=lineage, request_id=request_id)
                 return await (self._time.run(token, work) if has_tokens else work)
             finally:
                 self._requests.add(token, -1)
@@ -150,7 +169,7 @@ class Gateway:
         requests.add(caller, 1)
 
     async def _serve(
-        self, request: web.BaseRequest, route: Route, id_: str, token: str, *, lineage: int | None
+        self, request: web.BaseRequest, route: Route, id_: str, token: str, *, lineage: int | None, request_id: str
     ) -> web.StreamResponse:
         clients, limits = self._clients, self.options.limits
         client = clients.try_get(token, lineage) or clients.reader(token)
@@ -173,6 +192,8 @@ class Gateway:
             token,
             self._admission.lineage,
         )
+        if request_id:
+            call.headers[REQUEST_ID] = request_id
         length = self._reserve(call, route) if "body" in route.types else 0
         clients.hold(client)
         try:

@@ -183,6 +183,7 @@ def serve(
     *,
     workers: int,
     reload: Callable[[], None] | None = None,
+    logs_json: bool = False,
 ) -> None:
     """Run the workers until SIGINT or SIGTERM. A worker that dies is replaced, and none outlives this process.
 
@@ -192,16 +193,19 @@ def serve(
     # Scale the pause after a failed login, so that more workers do not send the nodes more wrong tokens.
     options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
-        _work(Gateway(options, counts=counts), listener, tls, None, reload)
+        _work(Gateway(options, counts=counts), listener, tls, None, reload, logs_json=logs_json)
         return
     # The workers stop when this pipe is closed, which also happens if this process is killed.
     lifeline, held = os.pipe()
+    # This process forks, so it must not have the thread of a BackgroundHandler. Each worker installs its own.
+    log_through(own_handler := logging.StreamHandler(), is_json=logs_json)
 
     def work(number: int) -> None:
         running.clear()
+        logging.getLogger("raftpay").removeHandler(own_handler)
         os.close(held)
         counts.worker = number
-        _work(Gateway(options, counts=counts), listener, tls, lifeline, reload)
+        _work(Gateway(options, counts=counts), listener, tls, lifeline, reload, logs_json=logs_json)
 
     def hang_up(*_: object) -> None:
         # Reload here too, for workers that are forked later. The running workers log any error themselves.
@@ -257,6 +261,8 @@ def _work(
     tls: ssl.SSLContext | None,
     lifeline: int | None,
     reload: Callable[[], None] | None,
+    *,
+    logs_json: bool,
 ) -> None:
     async def work() -> None:
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
@@ -271,7 +277,7 @@ def _work(
                 loop.remove_reader(lifeline)
 
     handler = BackgroundHandler(2)
-    log_through(handler)
+    log_through(handler, is_json=logs_json)
     # Collect garbage rarely. By default the collector would scan all requests in progress after every few requests.
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)

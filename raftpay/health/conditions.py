@@ -15,6 +15,7 @@ from typing import Final
 from raftpay.health import BACKUP_BEHIND_S_MAX, status_checks
 from raftpay.health.findings import Cause, Finding
 from raftpay.protocol import NodeStatus
+from raftpay.protocol.status import TOKEN_WARNING_S
 from raftpay.wire.tls import EXPIRY_WARNING_S
 
 STOPPED: Final = "Payments have stopped."
@@ -474,6 +475,16 @@ CONDITIONS: Final = {
         effect="After that, its owner cannot connect.",
         cause=Cause.CERTIFICATE_EXPIRING,
         check=status_checks.client_certificates,
+    ),
+    "token_expiring": HealthCondition(
+        "a token expires soon",
+        Alert("TokenExpiring", "5m"),
+        "Give its owner a token under a new name with `raftpay access add`. Then run `raftpay access remove NAME`.",
+        when=f"It has less than {TOKEN_WARNING_S // 86_400} days and less than a quarter of its life left. This ends "
+        "at most a day after it has expired.",
+        effect="After that, its owner is refused, even on open connections.",
+        cause=Cause.CERTIFICATE_EXPIRING,
+        check=status_checks.tokens,
     ),
     "upgrade_held": HealthCondition(
         "the upgrade is held",

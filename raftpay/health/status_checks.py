@@ -7,7 +7,7 @@ problems. Most checks look only at a leader's status, because any other node can
 from typing import Final
 
 from raftpay.health.findings import span
-from raftpay.protocol import FollowingInfo, NodeStatus
+from raftpay.protocol import ExpiringClient, FollowingInfo, NodeStatus
 from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import utc_text
@@ -127,10 +127,17 @@ def upgrade_held(status: NodeStatus) -> str:
 
 
 def client_certificates(status: NodeStatus) -> str:
+    return _expiries(status.expiring_clients) if status.leads else ""
+
+
+def tokens(status: NodeStatus) -> str:
+    return _expiries(status.expiring_tokens) if status.leads else ""
+
+
+def _expiries(clients: list[ExpiringClient]) -> str:
     return ". ".join(
         f"That of {one.client} " + (f"expires in {span(one.left_s)}" if one.left_s > 0 else "has expired")
-        for one in status.expiring_clients
-        if status.leads
+        for one in clients
     )
 
 

@@ -28,6 +28,8 @@ NET_REFUNDS_VERSION: Final = 6
 BACKDATE_RIGHT_VERSION: Final = 6
 # From this command version on, each row of the audit log says in a structured form what it changed (audit.py).
 AUDIT_SUBJECTS_VERSION: Final = 6
+# From this command version on, a token can expire, and the ledger records when it was granted.
+TOKEN_EXPIRY_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -342,6 +344,9 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since command
     version 5, the role may be followed by withheld rights and then by extra rights, as in "payer -backdate +force".
+    role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since version
+    5, each withheld right follows after " -", as in "payer -capture", and then each extra right after " +". Since
+    version 6, an expiry in nanoseconds of ledger time comes before them, after " @".
     token: the SHA-256 of the caller's token, or empty once access is revoked.
     accounts: the prefix of the account ids that the caller is limited to, or "" for all accounts. Since command version
     4 the prefix is kept after a revocation, because it decides who may end that caller's holds.
@@ -363,6 +368,15 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     @property
     def extra(self) -> tuple[str, ...]:
         return tuple(self.role.split(" +")[1:])
+
+    @property
+    def expires_at(self) -> int:
+        """Return the ledger time from which this access is no longer valid, or 0 if it does not expire."""
+        return int(self.role.partition(" @")[2].partition(" ")[0]) if " @" in self.role else 0
+
+    def until(self, expires_at: int) -> "Access":
+        plain, space, rights = self.role.partition(" ")
+        return Access(self.name, f"{plain} @{expires_at}{space}{rights}", self.token, self.accounts)
 
     def with_extra(self, *rights: ExtraRight) -> "Access":
         return Access(self.name, " +".join((self.role, *sorted(set(rights)))), self.token, self.accounts)

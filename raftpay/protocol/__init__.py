@@ -47,6 +47,7 @@ from raftpay.protocol.requests import ChangesRequest as ChangesRequest
 from raftpay.protocol.requests import ClosePeriodRequest as ClosePeriodRequest
 from raftpay.protocol.requests import DayOffsetRequest as DayOffsetRequest
 from raftpay.protocol.requests import DigestAt as DigestAt
+from raftpay.protocol.requests import ExpiringAccess as ExpiringAccess
 from raftpay.protocol.requests import Greeting as Greeting
 from raftpay.protocol.requests import HistoryRequest as HistoryRequest
 from raftpay.protocol.requests import HoldsRequest as HoldsRequest
@@ -337,7 +338,7 @@ class Operations:
     )
     list_access = Query(ReadRequest, list[AccessInfo], Role.ADMIN, "The access list.")
     add_access = Write(
-        NarrowAccess,
+        ExpiringAccess,
         WriteReply,
         Role.ADMIN,
         "Grants a role to a new name. Replies with the time and a result number.",

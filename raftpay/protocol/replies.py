@@ -70,13 +70,21 @@ class Founded(Struct, frozen=True):
 
 
 class AccessInfo(Struct, frozen=True):
-    """One entry of the access list, as it was granted. `role` is "" if the access was revoked."""
+    """One entry of the access list, as it was granted. `role` is "" if the access was revoked.
+
+    Times are in nanoseconds of ledger time. created_at: None for a token from before release 0.5.0. last_used_at: the
+    latest use that the answering node has seen, or None. expires_at: None if it does not expire.
+    """
 
     name: str
     role: str
     accounts: str
     without: tuple[str, ...] = ()
     extra: tuple[str, ...] = ()
+    created_at: int | None = None
+    last_used_at: int | None = None
+    expires_at: int | None = None
+    is_expired: bool = False
 
 
 class LedgerClock(Struct, frozen=True):

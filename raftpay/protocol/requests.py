@@ -292,6 +292,13 @@ class NarrowAccess(NewAccess, frozen=True):
     extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
 
 
+class ExpiringAccess(NarrowAccess, frozen=True):
+    """Grants a role for a limited time. Nodes of release 0.4.0 reject this field, even if it is 0."""
+
+    # The access ends at this ledger time. 0 means that it does not expire.
+    expires_at: Nanoseconds = 0
+
+
 class AccessName(Request, frozen=True):
     name: str
 

@@ -1,5 +1,7 @@
 """The reply to the `status` operation, in which a node describes itself and its view of the cluster."""
 
+from typing import Final
+
 import msgspec
 from msgspec import Struct
 
@@ -64,8 +66,12 @@ class UsageInfo(Struct, frozen=True):
     written_bytes: int
 
 
+# A token is reported at most this long before it expires.
+TOKEN_WARNING_S: Final = 14 * 86_400
+
+
 class ExpiringClient(Struct, frozen=True):
-    """A client whose certificate had less than 30 days left when the node last saw it."""
+    """A client whose token expires soon, or whose certificate had less than 30 days left when the node last saw it."""
 
     client: str
     left_s: float
@@ -149,6 +155,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_disk_full: bool = False
     upgrade_held_by: list[str] = []
     expiring_clients: list[ExpiringClient] = []
+    expiring_tokens: list[ExpiringClient] = []
     ancestors: tuple[int, ...] = ()
     is_spare: bool = False
     pause: PauseInfo | None = None

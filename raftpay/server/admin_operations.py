@@ -30,10 +30,10 @@ from raftpay.ledger.fields import is_id
 from raftpay.protocol import (
     AccessName,
     BootstrapRequest,
+    ExpiringAccess,
     Founded,
     MemberName,
     MembersChanged,
-    NarrowAccess,
     OperateRequest,
     Pause,
     PlacedMember,
@@ -50,6 +50,7 @@ from raftpay.server.group_commit import GroupCommit
 from raftpay.server.ledger_actions import ActionRequest, check_action, operate_of
 from raftpay.server.limited_writes import token_mark
 from raftpay.server.requests import check_single_request
+from raftpay.times import utc_text
 
 # Audit events need at least this command version.
 _AUDIT_VERSION: Final = 3
@@ -108,7 +109,7 @@ class AdminOperations:
 
     # ---- access -----------------------------------------------------------------------------------------------------
 
-    def add_access(self, call: Call, request: NarrowAccess) -> None:
+    def add_access(self, call: Call, request: ExpiringAccess) -> None:
         role, accounts = request.role.value, request.accounts
         if request.name == call.caller.name:
             # An entry in the access list would also restrict the caller's own certificate, which has the same name.
@@ -137,7 +138,28 @@ class AdminOperations:
             )
         entry = Access(request.name, role, request.token, accounts).without(*request.without).with_extra(*request.extra)
         description = " without ".join((f"add_access {request.name} {role} {accounts}".rstrip(), *entry.withheld))
-        self._change_access(call, " with ".join((description, *entry.extra)), entry)
+        description = " with ".join((description, *entry.extra))
+        if request.expires_at:
+            entry = entry.until(request.expires_at)
+            description += f" until {utc_text(request.expires_at, 'T')}Z"
+        self._check_expiry(call, entry)
+        self._change_access(call, description, entry)
+
+    def _check_expiry(self, call: Call, entry: Access) -> None:
+        """Raise ProtocolError if new access has expired already, or would outlast the access of its granter."""
+        if self._ledger.access.get(entry.name) == entry:
+            return  # This is a retry of a grant that was already made.
+        if 0 < entry.expires_at <= (now_ns := self._group_commit.proposer.now_ns()):
+            raise ProtocolError(
+                f"expires: found {utc_text(entry.expires_at)}, expected a time after the ledger's, which is "
+                f"{utc_text(now_ns)} UTC"
+            )
+        own = self._ledger.access.get(call.caller.name)
+        if own is not None and own.expires_at and not 0 < entry.expires_at <= own.expires_at:
+            raise ProtocolError(
+                f"expires: the access of {own.name} ends at {utc_text(own.expires_at)} UTC, and it cannot grant any "
+                "that lasts longer. Give an earlier expiry, or do this as another admin"
+            )
 
     def remove_access(self, call: Call, request: AccessName) -> None:
         if request.name == call.caller.name:

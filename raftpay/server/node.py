@@ -121,7 +121,9 @@ class Node:
             lease_clock=parts.environment.lease_clock(),
         )
         self.service = Service(config, name, replica, protection, self)
-        self.rpc_server = RpcServer(config.limits, parts.watched(self.service.begin), self._access_list)
+        self.rpc_server = RpcServer(
+            config.limits, parts.watched(self.service.begin), self._access_list, self.service.tokens.lost_access
+        )
         self._opened = opened.pop_all()
 
     @classmethod

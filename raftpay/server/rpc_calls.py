@@ -15,7 +15,8 @@ from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.ledger.types import Unsigned
 from raftpay.protocol import OPERATIONS, Operation
 from raftpay.protocol.replies import RECORD_RETURNING_METHODS, RECORDS_SUFFIX
-from raftpay.server.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, CallerConnection
+from raftpay.server.callers import Caller
+from raftpay.server.calls import FORBIDDEN, METHOD_NOT_FOUND, TOO_LARGE, Call, CallerConnection
 from raftpay.server.requests import BATCH_CHECKS, CheckedRequest, describe_decode_error
 from raftpay.server.write_replies import RecordReturningCall
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
@@ -36,15 +37,30 @@ class RpcCall:
     """A MessagePack-RPC request that is waiting for its one reply.
 
     `caller` is fixed when the request arrives, because somebody else may log in on the connection before it is
-    answered. `refused` counts refusals by error code, for the metrics.
+    answered. `refused` counts refusals by error code, for the metrics. `on_forbidden` gets the caller and the message
+    if the call is refused for lack of rights.
     """
 
-    __slots__ = ("_refused", "caller", "connection", "is_open", "is_refused", "message_id", "size_bytes")
+    __slots__ = (
+        "_on_forbidden",
+        "_refused",
+        "caller",
+        "connection",
+        "is_open",
+        "is_refused",
+        "message_id",
+        "size_bytes",
+    )
 
     def __init__(
-        self, connection: RpcConnection, message_id: int, size_bytes: int = 0, refused: Counter[str] | None = None
+        self,
+        connection: RpcConnection,
+        message_id: int,
+        size_bytes: int = 0,
+        refused: Counter[str] | None = None,
+        on_forbidden: Callable[[Caller, str], None] | None = None,
     ) -> None:
-        self._refused = refused
+        self._refused, self._on_forbidden = refused, on_forbidden
         self.connection, self.caller = connection, connection.caller
         self.message_id, self.size_bytes = message_id, size_bytes
         self.is_open, self.is_refused = True, False
@@ -67,6 +83,8 @@ class RpcCall:
         if self._refused is not None:
             # Count only the code and reason. Further parts, such as a cursor, must not become a metric's label.
             self._refused["/".join(code.split("/")[:2])] += 1
+        if self._on_forbidden is not None and code.startswith(FORBIDDEN):
+            self._on_forbidden(self.caller, message)
         self.send(encode_error(self.message_id, code, message, leader=leader))
 
     def send(self, response: bytes) -> None:

@@ -16,19 +16,17 @@ from raftpay.errors import ProtocolError
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.server.callers import (
-    ACCESS_REVOKED,
     LOCAL,
     NODE,
     UNAUTHENTICATED,
     Caller,
     known_client,
-    with_current_rights,
 )
 from raftpay.server.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, Call
 from raftpay.server.rpc_calls import BeginRequest, RpcCall, begin_request
 from raftpay.server.slow_clients import CHECK_INTERVAL_S, SlowClientGuard
 from raftpay.wire.fair_share import LoopTimeBudget
-from raftpay.wire.limits import LogThrottle, unauthenticated_max
+from raftpay.wire.limits import LogThrottle, ThrottledLog, unauthenticated_max
 from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
 from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls, client_in
@@ -235,9 +233,17 @@ class _Connection(asyncio.Protocol):
             return
         self.in_flight += 1
         self._is_beginning = True
-        call = RpcCall(self, message.message_id, len(message.params), self._server.refused)
+        call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
         begin_request(self._server.begin, call, message)
         self._is_beginning = False
+
+    def _log_forbidden(self, caller: Caller, reason: str) -> None:
+        peer = self._transport.get_extra_info("peername")
+        host = peer[0] if peer else "unknown"
+        if caller is UNAUTHENTICATED:
+            self._server.refused_logins.write((host, reason), address=host, reason=reason)
+        else:
+            self._server.refused_calls.write((host, caller.name), caller=caller.name, address=host, reason=reason)
 
     def send(self, response: bytes) -> None:
         """Send the response to a request from this connection, or drop it if the client has disconnected."""
@@ -314,12 +320,19 @@ class _Connection(asyncio.Protocol):
 class RpcServer:
     """Accepts client connections and passes their requests to `begin`, which must answer each call once.
 
-    `access` returns the access list. While that is empty, every client needs a certificate.
+    `access` returns the access list. While that is empty, every client needs a certificate. `lost_access`
+    returns why a caller must be disconnected, or "".
 
     `refused` counts refused requests by error code. The sampler clears it every second.
     """
 
-    def __init__(self, limits: LimitsConfig, begin: BeginRequest, access: Callable[[], Mapping[str, Access]]) -> None:
+    def __init__(
+        self,
+        limits: LimitsConfig,
+        begin: BeginRequest,
+        access: Callable[[], Mapping[str, Access]],
+        lost_access: Callable[[Caller], str],
+    ) -> None:
         self.limits = limits
         self.begin = begin
         self.refused: Counter[str] = Counter()
@@ -329,11 +342,13 @@ class RpcServer:
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
         self.tls: NodeTls | None = None
-        self._access = access
+        self._access, self._lost_access = access, lost_access
         self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
         # These clients were paused for sending a lot of data, and resume in this order.
         self._throttled: deque[_Connection] = deque()
         self._hang_ups = LogThrottle()
+        self.refused_logins = ThrottledLog(logger, "login refused")
+        self.refused_calls = ThrottledLog(logger, "call refused")
         self._check_timer: asyncio.TimerHandle | None = None
 
     async def start(self, address: str, tls: NodeTls | None) -> None:
@@ -353,12 +368,10 @@ class RpcServer:
         self._check_timer = self.loop.call_later(CHECK_INTERVAL_S, self._check_clients)
 
     def _disconnect_revoked(self) -> None:
-        """Disconnect clients whose access was revoked, once their requests are answered, to free their slots."""
-        access = self._access()
+        """Disconnect clients whose access was revoked or has expired, once their requests are answered."""
         for connection in self.connections:
-            caller = with_current_rights(connection.caller, access)
-            if not caller.operations and not connection.in_flight:
-                connection.hang_up(BAD_TOKEN, f"{caller.name} {ACCESS_REVOKED}")
+            if not connection.in_flight and (reason := self._lost_access(connection.caller)):
+                connection.hang_up(BAD_TOKEN, reason)
 
     def connect(self) -> _Connection:
         """Create the asyncio protocol object for a client that has just connected."""

@@ -40,7 +40,7 @@ from raftpay.replica.replica import Replica
 from raftpay.server import account_scope, query_replies, requests
 from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
 from raftpay.server.admin_operations import AdminOperations, AutomationOperations
-from raftpay.server.callers import ACCESS_REVOKED, UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
+from raftpay.server.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
 from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
 from raftpay.server.change_feed import ChangeWaiters
 from raftpay.server.epoch_changer import EpochChanger
@@ -58,6 +58,7 @@ from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.recovery_operations import EpochOperations, LossOperations
 from raftpay.server.relay_positions import RelayOperations
 from raftpay.server.status_reporter import StatusReporter
+from raftpay.server.tokens import TokenTracker
 from raftpay.server.write_replies import RecordReturningCall
 
 # Most requests are limited to this size, because decoding a full message of tiny values would block the event loop.
@@ -92,6 +93,7 @@ class Service:
         self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
         self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle, host)
+        self.tokens = TokenTracker(replica, self.group_commit.proposer.now_ns)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
         self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, changes_page))
@@ -111,12 +113,14 @@ class Service:
         does not decode a batch that it cannot accept.
         """
         access, entry = self._ledger.access, HANDLERS[operation]
-        caller = with_current_rights(call.caller, access) if access else call.caller
+        caller = self.tokens.current(call.caller) if access else call.caller
         if operation not in caller.operations:
             role = f"may not call {operation.name}: that requires the role {operation.role.value}"
             code = FORBIDDEN if caller.operations and caller is not UNAUTHENTICATED else BAD_TOKEN
-            call.refuse(code, f"{caller.name} {role if caller.operations else ACCESS_REVOKED}")
+            call.refuse(code, f"{caller.name} {role}" if caller.operations else self.tokens.lost_access(call.caller))
             return
+        if access:
+            self.tokens.note_use(caller.name)
         try:
             if operation.kind is not RetryKind.QUERY and entry.is_guarded:
                 self.group_commit.check_writable()
@@ -156,16 +160,17 @@ class Service:
         status = self.reporter.status(self.group_commit.refusal)
         if with_current_rights(call.caller, self._ledger.access).accounts:
             relays = [one for one in status.relays if one.owner == call.caller.name]
-            status = replace(status, relays=relays, expiring_clients=[], pause=None, automatic=[])
+            status = replace(status, relays=relays, expiring_clients=[], expiring_tokens=[], pause=None, automatic=[])
         call.answer(status)
 
     def _log_in(self, call: Call, request: protocol.Token) -> None:
         caller = caller_for_token(request.token, self._ledger.access)
-        if caller is not None:
+        expiry = "" if caller is None else self.tokens.lost_access(caller)
+        if caller is not None and not expiry:
             call.connection.identify(caller)
             call.answer(caller.name)
         elif self.lifecycle.may_reject_token:
-            call.refuse(BAD_TOKEN, "the token is unknown, or was revoked: ask an admin for another one")
+            call.refuse(BAD_TOKEN, expiry or "the token is unknown, or was revoked: ask an admin for another one")
         else:
             call.refuse(
                 UNAVAILABLE, "this node does not know the token, but only the live ledger's leader can judge it"
@@ -212,9 +217,9 @@ class Service:
         # Check again, because the node may have learned of a successor cluster while the call was waiting.
         if self._refuse_if_stale(call, request, has_passed_barrier=True):
             return
-        caller = with_current_rights(call.caller, self._ledger.access)
+        caller = self.tokens.current(call.caller)
         if not caller.operations:
-            call.refuse(BAD_TOKEN, f"{call.caller.name} {ACCESS_REVOKED}")
+            call.refuse(BAD_TOKEN, self.tokens.lost_access(call.caller))
             return
         # The rights were checked on arrival, against an access list that may have been stale on a follower.
         if caller != admitted:
@@ -268,6 +273,9 @@ class Service:
 
         self._submit_query(answer, call, request, is_heavy=False)
 
+    def _list_access(self, call: Call, request: ReadRequest) -> None:
+        self._submit_query(lambda *_: self.tokens.access_list(), call, request)
+
     def _state_digest(self, call: Call, request: protocol.DigestAt) -> None:
         applied = self._raft.applied_index
         if request.index is not None and applied < request.index:
@@ -282,13 +290,6 @@ def _read_of(request: Request) -> Read:
 
 def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:
     return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
-
-
-def _access_list(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.AccessInfo]:
-    return [
-        protocol.AccessInfo(one.name, one.plain_role, one.accounts if one.role else "", one.withheld, one.extra)
-        for one in ledger.access.values()
-    ]
 
 
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
@@ -344,7 +345,7 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
         lambda s, call, q: s.relays.report(call, q.report), _NONE, is_guarded=False
     ),
     Operations.steer_relay: OperationHandler(lambda s, *a: s.relays.steer(*a), _ALL),
-    Operations.list_access: _query(_access_list, _ALL),
+    Operations.list_access: OperationHandler(Service._list_access, _ALL),
     Operations.add_access: OperationHandler(lambda s, *a: s.admin.add_access(*a), _ALL),
     Operations.remove_access: OperationHandler(lambda s, *a: s.admin.remove_access(*a), _ALL, is_guarded=False),
 }

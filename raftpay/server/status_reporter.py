@@ -32,6 +32,7 @@ from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.protection import Protection
 from raftpay.server.recovery_operations import describe_epoch, is_admitted
 from raftpay.server.relay_positions import RelayTable
+from raftpay.server.tokens import expiring_tokens
 from raftpay.storage.disk import RealFile
 from raftpay.storage.marker_files import read_restore_point
 
@@ -173,6 +174,7 @@ class StatusReporter:
                 for left_s, name in ([] if tls is None else tls.expiring_clients())
                 if name not in ledger.access or ledger.access[name].role
             ],
+            expiring_tokens=expiring_tokens(ledger, max(ledger.time, raft.cross_checks.clocks.agreed_ns or 0)),
             relays=self._relays.endpoints(),
             ancestors=self._ancestors(),
             pause=pause_of(self._replica),

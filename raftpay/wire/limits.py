@@ -1,15 +1,19 @@
 """Limits the file descriptors and log lines that incoming connections can cost a node.
 
 A node that cannot open its next journal segment must stop. So the process's limit of open files is divided up, and
-connections never get the descriptors that the node needs itself. `LogThrottle` keeps unauthenticated clients from
+connections never get the descriptors that the node needs itself. `LogThrottle` and `ThrottledLog` keep clients from
 flooding the log.
 """
 
+import asyncio
+import logging
 import resource
+from collections.abc import Hashable
 from contextlib import suppress
 from typing import Final
 
 from raftpay.errors import ConfigError
+from raftpay.log import log_line
 
 FILES_MIN: Final = 256
 # The file descriptors that a node keeps back from clients: 64 for history index files, 64 for peers that have not yet
@@ -93,3 +97,35 @@ class LogThrottle:
         suppressed, self._suppressed = self._suppressed, 0
         self._next_s = now_s + LOG_EVERY_S if suppressed else self._next_s
         return suppressed
+
+
+SOURCES_LOGGED_MAX: Final = 20
+_FIELD_LENGTH_MAX: Final = 300
+
+
+class ThrottledLog:
+    """Logs one kind of warning once a minute for each source, so that one noisy client does not hide the others.
+
+    At most SOURCES_LOGGED_MAX sources get a line in a minute. At its end, one more line counts all other events.
+    """
+
+    def __init__(self, logger: logging.Logger, message: str) -> None:
+        self._logger, self._message = logger, message
+        self._sources: set[Hashable] = set()
+        self._suppressed = 0
+
+    def write(self, source: Hashable, **fields: object) -> None:
+        """Log or count an event. Long texts are cut, because they may quote a client. This needs a running loop."""
+        if not self._sources:
+            asyncio.get_running_loop().call_later(LOG_EVERY_S, self._end_period)
+        if source in self._sources or len(self._sources) >= SOURCES_LOGGED_MAX:
+            self._suppressed += 1
+            return
+        self._sources.add(source)
+        cut = {key: value[:_FIELD_LENGTH_MAX] if isinstance(value, str) else value for key, value in fields.items()}
+        log_line(self._logger, logging.WARNING, self._message, **cut)
+
+    def _end_period(self) -> None:
+        if self._suppressed:
+            log_line(self._logger, logging.WARNING, f"{self._message} again", count=self._suppressed)
+        self._sources, self._suppressed = set(), 0

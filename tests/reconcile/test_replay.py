@@ -386,3 +386,12 @@ def test_many_refusals_do_not_make_the_rest_travel_again_and_again():
     refused, _ = applied(old, new, keeps_going=True)
 
     assert (len(refused), len(sent) < 400) == (100, True)
+
+
+def test_a_lost_token_comes_back_with_its_expiry_and_time_of_creation():
+    old, new = parted([replace(GRANT, change=GRANT.change.until(2**62))])
+
+    applied(old, new)
+
+    assert new.access["shop"].expires_at == 2**62
+    assert new.settings["granted/shop"] == old.settings["granted/shop"]

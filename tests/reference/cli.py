@@ -12,7 +12,7 @@ from tests.reference.markdown import prose, table
 
 ENVIRONMENT: Final = {
     "RAFTPAY_CONFIG": "The cluster file, unless `--config` is given.",
-    "RAFTPAY_LOG_FORMAT": "`json` makes nodes log JSON, unless `--log-format` is given.",
+    "RAFTPAY_LOG_FORMAT": "`json` makes nodes, gateways and relays log JSON, unless `--log-format` is given.",
     "RAFTPAY_CERTIFICATE": "Your certificate or `.token` file, unless `--certificate` is given.",
     "RAFTPAY_HOLD_UPGRADE": "An earlier release, whose format a node keeps so that you can go back to it.",
     "RAFTPAY_PURE": "If set, a node runs the ledger in Python although compiled code is installed.",

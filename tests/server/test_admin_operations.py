@@ -27,7 +27,7 @@ from raftpay.ledger import (
     TransferQuery,
     ValueQuery,
 )
-from raftpay.protocol import AccessInfo, Role
+from raftpay.protocol import Role
 from raftpay.replica.epochs import Epoch
 from raftpay.server import rpc_server
 from raftpay.server.node import Node
@@ -177,7 +177,8 @@ def test_access_outlives_restarts_from_snapshots(tmp_path: Path) -> None:
                 await cluster.close_node(node)
             await cluster.start()
 
-            assert await admin.list_access() == listed == [AccessInfo("kept", "reader", ""), AccessInfo("lost", "", "")]
+            assert await admin.list_access() == listed
+            assert [(one.name, one.role) for one in listed] == [("kept", "reader"), ("lost", "")]
             for token, may_read in ((kept, True), (lost, False)):
                 async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as client:
                     with contextlib.nullcontext() if may_read else pytest.raises(Rejected, match="revoked"):

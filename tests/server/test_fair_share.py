@@ -64,7 +64,7 @@ def refunds(name, count, flags=0):
 
 def test_a_full_node_takes_connections_from_the_caller_that_has_most():
     async def scenario():
-        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None, dict)
+        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None, dict, lambda _: "")
         for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
             connect(rpc_server, caller)
 
@@ -81,7 +81,7 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
             begun.append(call.caller.name)
             time.sleep(TURN_BUDGET_S)
 
-        rpc_server = RpcServer(LimitsConfig(), begin, dict)
+        rpc_server = RpcServer(LimitsConfig(), begin, dict, lambda _: "")
         for caller in [GREEDY] * 5 + [MODEST]:
             connect(rpc_server, caller).data_received(encode_request(1, "status", []))
 

@@ -126,7 +126,7 @@ def test_who_sends_megabytes_is_read_a_part_a_turn_and_a_few_in_each() -> None:
     """uvloop reads eight megabytes of one connection in a row, if it may."""
 
     async def scenario() -> None:
-        rpc_server = RpcServer(LimitsConfig(), lambda call, operation, read: call.answer(None), dict)
+        rpc_server = RpcServer(LimitsConfig(), lambda call, operation, read: call.answer(None), dict, lambda _: "")
         part = encode_request(1, "create_transfers", [bytes(4 * 1024 * 1024)])[:BULK_BYTES]
         lines = [Line() for _ in range(3 * BULK_PER_TURN)]
         for line in lines:

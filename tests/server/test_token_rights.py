@@ -59,7 +59,8 @@ def test_rights_can_be_withheld_one_by_one(in_process_nodes, tmp_path):
                     await no_metadata.update_account(TILL, {"kyc": None})
                 assert await no_metadata.create_transfer(ending())
 
-            assert (await admin.list_access())[0] == AccessInfo("no-capture", "payer", "shop:", ("capture",))
+            listed = replace((await admin.list_access())[0], created_at=None, last_used_at=None)
+            assert listed == AccessInfo("no-capture", "payer", "shop:", ("capture",))
             with pytest.raises(Rejected, match="only from a payer that is limited"):
                 await admin.add_access("wide", Role.PAYER, without=["capture"])
             for wrong in (["refund"], "capture"):
@@ -197,7 +198,9 @@ def test_only_a_token_that_was_granted_it_may_force(in_process_nodes, tmp_path):
                 *_, refused, made = await asyncio.gather(*calls, return_exceptions=True)
                 assert (type(refused), made.result) == (Rejected, R.CREATED)
 
-            assert (await admin.list_access())[-1] == AccessInfo("p1", "payer", "", (), ("force",))
+            assert replace((await admin.list_access())[-1], created_at=None, last_used_at=None) == AccessInfo(
+                "p1", "payer", "", (), ("force",)
+            )
             with pytest.raises(Rejected, match="only a payer for all accounts"):
                 await admin.add_access("mint", Role.PAYER, accounts="shop:", extra=["force"])
 

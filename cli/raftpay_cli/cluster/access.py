@@ -1,19 +1,23 @@
 """The commands `raftpay access`, which grants and revokes roles, and `raftpay audit`, which prints the audit log."""
 
+import contextlib
 import io
 import os
+import re
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import get_args
+from typing import Final, get_args
 
 import click
 import msgspec
 from rich.table import Table
 
+from raftpay.client import Client
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.config import name_complaint
-from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.errors import ClientError, ConfigError, NotCommitted, Rejected
 from raftpay.ledger import AUDIT_ACCOUNT, AccountQuery, TransferRecord
 from raftpay.ledger.audit import AuditRecord
 from raftpay.ledger.fields import is_id
@@ -26,7 +30,10 @@ from raftpay_cli.ledger_client import fetch_up_to, open_client
 from raftpay_cli.output import emit, format_time_s, say, table
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import error_text, write_error_of
-from raftpay_cli.times import in_zone, parse_period, period_options
+from raftpay_cli.times import in_zone, parse_period, parse_time_ns, period_options
+
+_UNITS_S: Final = {"s": 1, "h": 3600, "d": 86_400}
+_NODE_TIMEOUT_S: Final = 2.0
 
 
 @click.group(cls=CliGroup)
@@ -40,11 +47,41 @@ def access() -> None:
 @access.command("list")
 @pass_settings
 def list_access(settings: CliSettings) -> int:
-    """Show the access list. Certificates appear only if they are revoked: `raftpay cert show` lists the others."""
+    """Show the access list, with each token's creation, last use and expiry in UTC.
+
+    Certificates appear only if they are revoked: `raftpay cert show` lists the others. Each node records the uses that
+    it sees. After a restart its record may be an hour behind, and a node with a new data directory has none.
+    """
     with open_client(settings) as client:
         found = client.list_access()
+        if found and not settings.is_local:
+            found = _with_uses_on_all_nodes(client, found)
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_access_table(found)])
     return ExitCode.OK
+
+
+def _with_uses_on_all_nodes(client: Client, entries: list[AccessInfo]) -> list[AccessInfo]:
+    """Return the entries with the latest use that any node remembers, because followers also serve reads."""
+    latest = {entry.name: entry.last_used_at or 0 for entry in entries}
+    for member in client.members().members:
+        with contextlib.suppress(ClientError):
+            for seen in client.list_access(address=member.client, read="local", deadline_s=_NODE_TIMEOUT_S):
+                latest[seen.name] = max(latest.get(seen.name, 0), seen.last_used_at or 0)
+            continue
+        say(f"{member.name} did not answer, so a use that only it has seen is not shown.")
+    return [msgspec.structs.replace(entry, last_used_at=latest[entry.name] or None) for entry in entries]
+
+
+def _parse_expiry(_context: click.Context, _parameter: click.Parameter, text: str | None) -> datetime | None:
+    if text is None:
+        return None
+    if found := re.fullmatch(r"([1-9][0-9]{0,4})([shd])", text):
+        return datetime.now(UTC) + timedelta(seconds=int(found[1]) * _UNITS_S[found[2]])
+    try:
+        return datetime.fromtimestamp(parse_time_ns(text) // 10**9, UTC)
+    except click.BadParameter as error:
+        expected = "days, hours or seconds such as 90d, or a time such as 2027-06-30 or 2027-06-30T12:00Z"
+        raise click.BadParameter(f"found {text!r}, expected {expected}") from error
 
 
 @access.command()
@@ -67,6 +104,12 @@ def list_access(settings: CliSettings) -> int:
     "for a reader: to keep a relay's positions in the cluster.",
 )
 @click.option(
+    "--expires",
+    callback=_parse_expiry,
+    metavar="WHEN",
+    help="End the access after a time such as 90d or 8h, at an instant, or when a day begins in UTC.  [default: never]",
+)
+@click.option(
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
@@ -82,6 +125,7 @@ def add(
     *,
     without: tuple[Right, ...],
     extra: tuple[ExtraRight, ...],
+    expires: datetime | None,
 ) -> int:
     """Give NAME, a person or a program, a role, and print its token. The token is not stored anywhere else.
 
@@ -92,6 +136,51 @@ def add(
     raftpay access add shop --role payer --output tls/shop.token
     raftpay --certificate tls/shop.token status
     """
+    _check_grant(name, role, accounts, without, extra)
+    token = new_token(name)
+    value = {"name": name, "role": role, "token": token}
+    if output is not None:
+        _write_token_file(output, token)
+    elif (problem := _probe_stdout()) is not None:
+        raise ConfigError(f"the token could not be written ({error_text(problem)}). Nobody was given access: try again")
+    try:
+        with open_client(settings) as client:
+            client.add_access(
+                name,
+                Role(role),
+                accounts=accounts or ALL_ACCOUNTS,
+                without=without,
+                extra=extra,
+                token=token,
+                expires=expires,
+            )
+    except (ConfigError, NotCommitted, Rejected):
+        if output is not None:
+            output.unlink()
+        raise
+    except BaseException:
+        # Print the token although the outcome is unknown: it may be valid, and its name cannot be used again.
+        if output is None:
+            emit(value, is_json=settings.is_json, table=lambda: [token])
+        raise
+    if output is not None:
+        until = "" if expires is None else f" until {expires:%Y-%m-%d %H:%M:%S} UTC"
+        settings.mark_done(message := f"{name} has the role {role}{until}. Its token is in {output}.")
+        emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [message])
+        return ExitCode.OK
+    emit(value, is_json=settings.is_json, table=lambda: [token])
+    if (problem := write_error_of(sys.stdout)) is not None:
+        raise Rejected(
+            f"{name} was added, but its token could not be written ({error_text(problem)}) and is lost. Run "
+            f"`raftpay access remove {name}`, then add another name"
+        )
+    settings.mark_done(f"{name} has the role {role}.")
+    return ExitCode.OK
+
+
+def _check_grant(
+    name: str, role: str, accounts: str | None, without: tuple[Right, ...], extra: tuple[ExtraRight, ...]
+) -> None:
     if complaint := name_complaint(name):
         raise ConfigError(f"the name: {complaint}")
     if accounts is not None and not is_id(accounts):
@@ -107,38 +196,6 @@ def add(
         raise click.UsageError("--with relay needs --role reader")
     if "force" in extra and (role != "payer" or accounts):
         raise click.UsageError("--with force needs --role payer without --accounts: a forced debit can create money")
-    token = new_token(name)
-    value = {"name": name, "role": role, "token": token}
-    if output is not None:
-        _write_token_file(output, token)
-    elif (problem := _probe_stdout()) is not None:
-        raise ConfigError(f"the token could not be written ({error_text(problem)}). Nobody was given access: try again")
-    try:
-        with open_client(settings) as client:
-            client.add_access(
-                name, Role(role), accounts=accounts or ALL_ACCOUNTS, without=without, extra=extra, token=token
-            )
-    except (ConfigError, NotCommitted, Rejected):
-        if output is not None:
-            output.unlink()
-        raise
-    except BaseException:
-        # Print the token although the outcome is unknown: it may be valid, and its name cannot be used again.
-        if output is None:
-            emit(value, is_json=settings.is_json, table=lambda: [token])
-        raise
-    if output is not None:
-        settings.mark_done(message := f"{name} has the role {role}. Its token is in {output}.")
-        emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [message])
-        return ExitCode.OK
-    emit(value, is_json=settings.is_json, table=lambda: [token])
-    if (problem := write_error_of(sys.stdout)) is not None:
-        raise Rejected(
-            f"{name} was added, but its token could not be written ({error_text(problem)}) and is lost. Run "
-            f"`raftpay access remove {name}`, then add another name"
-        )
-    settings.mark_done(f"{name} has the role {role}.")
-    return ExitCode.OK
 
 
 def _probe_stdout() -> OSError | None:
@@ -179,11 +236,22 @@ def remove(settings: CliSettings, name: str) -> int:
 
 
 def _access_table(found: list[AccessInfo]) -> Table:
-    shown = table("name", "role", "accounts", whole=["name"])
+    shown = table("name", "role", "accounts", "created", "last used", "expires", whole=["name"])
     for entry in found:
         role = ", without ".join((entry.role or "none (revoked)", *entry.without))
-        shown.add_row(entry.name, ", with ".join((role, *entry.extra)), entry.accounts and f"{entry.accounts}…")
+        shown.add_row(
+            entry.name,
+            ", with ".join((role, *entry.extra)),
+            entry.accounts and f"{entry.accounts}…",
+            _minute(entry.created_at),
+            _minute(entry.last_used_at),
+            f"{'expired ' * entry.is_expired}{_minute(entry.expires_at)}" or ("never" if entry.role else ""),
+        )
     return shown
+
+
+def _minute(time_ns: int | None) -> str:
+    return "" if time_ns is None else format_time_s(time_ns).rpartition(":")[0]
 
 
 class AuditRow(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import click
 
 from raftpay.admin.probe import liveness_problem, readiness_problem, wait_for
 from raftpay.errors import ConfigError
-from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.command import CliGroup, log_format_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import print_error
 from raftpay_cli.settings import CliSettings
@@ -25,13 +25,7 @@ def node() -> None:
 @node.command()
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml this is, such as n1.")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve metrics and health checks here, whatever the file says.")
-@click.option(
-    "--log-format",
-    type=click.Choice(["text", "json"]),
-    default="text",
-    envvar="RAFTPAY_LOG_FORMAT",
-    help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
-)
+@log_format_option
 # Only `raftpay up` passes this option: the parent's process id, and a pipe that confirms the parent is still alive.
 @click.option("--die-with-parent", type=int, nargs=2, hidden=True)
 @pass_settings

@@ -17,7 +17,7 @@ from raftpay.protocol import Operations, SteerRelayRequest
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.relay import endpoints
 from raftpay.relay.relay import Relay, send_test, sender_of, serving_metrics
-from raftpay_cli.command import DefaultCommandGroup, global_options, pass_settings
+from raftpay_cli.command import DefaultCommandGroup, global_options, log_format_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time_s, say, table
@@ -71,8 +71,9 @@ def _client(settings: CliSettings) -> AsyncClient:
 @_file
 @click.option("--metrics", metavar="HOST:PORT", help="Serve /metrics and /healthz here, without TLS or a token.")
 @click.option("--allow-copy", is_flag=True, help="Also send from a test copy. Receivers cannot tell the difference.")
+@log_format_option
 @pass_settings
-def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool) -> int:
+def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool, log_format: str) -> int:
     """Run a relay for the endpoints in FILE.
 
     It needs the role `reader`, and retries for ever. If its token was added `--with relay`, the cluster keeps its
@@ -95,7 +96,7 @@ def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool
                     await task
 
     handler = BackgroundHandler(2)
-    log_through(handler)
+    log_through(handler, is_json=log_format == "json")
     try:
         asyncio.run(serve())
     finally:

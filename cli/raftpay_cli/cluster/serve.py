@@ -13,7 +13,7 @@ from raftpay.gateway.authentication import check_network
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import check_prefix
-from raftpay_cli.command import CliCommand, lineage_option, pass_settings
+from raftpay_cli.command import CliCommand, lineage_option, log_format_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit
 from raftpay_cli.settings import CliSettings
@@ -48,6 +48,8 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
     metavar="SECONDS",
     help="End a long poll after this time. Choose less than your proxy's timeout.",
 )
+@click.option("--access-log", is_flag=True, help="Log every request, with its X-Request-Id and traceparent.")
+@log_format_option
 @lineage_option
 @pass_settings
 def serve(
@@ -61,6 +63,8 @@ def serve(
     trusted_proxy: tuple[str, ...],
     idle_timeout: int,
     wait_max: int,
+    access_log: bool,
+    log_format: str,
     lineage: int,
 ) -> int:
     """Serve the HTTP API under /v1, its description at /docs, and the dashboard at /.
@@ -84,10 +88,11 @@ def serve(
     reload = partial(server.reload_tls, tls, tls_cert, tls_key) if tls and tls_cert and tls_key else None
     addresses = list(settings.named_addresses().values())
     limits = Limits(deadline_s=settings.deadline_s, idle_s_max=idle_timeout, wait_s_max=wait_max)
-    options = GatewayOptions(addresses, server.nodes_ca_of(settings.certificate()), lineage, limits, prefix, proxies)
+    nodes_ca = server.nodes_ca_of(settings.certificate())
+    options = GatewayOptions(addresses, nodes_ca, lineage, limits, prefix, proxies, has_access_log=access_log)
     with server.listen(host, port, options, has_https=tls is not None) as listener:
         url = server.url_of(listener, has_https=tls is not None)
         emit({"url": url}, is_json=settings.is_json, table=lambda: [f"serving {url} (API: {url}/docs)"])
         sys.stdout.flush()
-        server.serve(options, listener, tls, workers=workers, reload=reload)
+        server.serve(options, listener, tls, workers=workers, reload=reload, logs_json=log_format == "json")
     return ExitCode.OK

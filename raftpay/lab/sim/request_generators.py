@@ -41,7 +41,7 @@ from raftpay.ledger import (
 from raftpay.ledger.days import Calendar, date_of
 from raftpay.ledger.records import AccountQuery
 from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
-from raftpay.protocol import NarrowAccess, Operations, Role
+from raftpay.protocol import ExpiringAccess, Operations, Role
 from raftpay.server.query_replies import RESTART_ADVICE
 
 # Admin requests occur in this fraction of runs, and then make up the second fraction of the operations.
@@ -68,7 +68,7 @@ class AdminGenerator:
             return lambda client: client.pause_automation(seconds)
         choice, name = rng.random(), f"p{rng.randrange(_NAMES)}"
         if choice < 0.3:
-            new = NarrowAccess(name, rng.choice([*Role]), rng.randbytes(32))
+            new = ExpiringAccess(name, rng.choice([*Role]), rng.randbytes(32))
             return lambda client: client._ask(Operations.add_access, new)
         if choice < 0.5:
             return lambda client: client.remove_access(name)

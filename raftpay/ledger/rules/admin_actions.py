@@ -8,6 +8,7 @@ whose reference says who did what (audit.py). The ids of that account and of its
 cannot send such ids, so they cannot write to the audit log.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,6 +26,7 @@ from raftpay.ledger.types import (
     AUDIT_ACCOUNT,
     AUDIT_SUBJECTS_VERSION,
     BACKDATE_RIGHT_VERSION,
+    TOKEN_EXPIRY_VERSION,
     Access,
     Account,
     AccountFlag,
@@ -104,7 +106,10 @@ _OTHER_SIDE: Final = "raftpay people"
 
 
 def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, version: int) -> Result:
-    """Apply an admin action and write it to the audit log, or return why not. `time` is in nanoseconds."""
+    """Apply an admin action and write it to the audit log, or return why not.
+
+    `time` is in nanoseconds, and `version` is the command's version.
+    """
     if isinstance(request.change, Access):
         known = tables.access.get(request.change.name)
         entry = request.change
@@ -115,6 +120,8 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
         _set_access(tables, entry)
+        if entry.role and version >= TOKEN_EXPIRY_VERSION:
+            tables.settings.put(_granted_key(entry.name), b"%d" % time)
     elif isinstance(request.change, SetSetting):
         if tables.settings.values.get(request.change.key, b"") == request.change.value:
             return SettingResult.DONE  # The setting already has this value, so the request is a retry.
@@ -126,6 +133,15 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int, vers
         return result
     record_audit_event(tables, request, time, version)
     return OperatorResult.DONE
+
+
+def granted_at(settings: Mapping[str, bytes], name: str) -> int | None:
+    """Return when this name got its token, or None if it has none or got it before command version 6."""
+    return int(settings.get(_granted_key(name), b"0")) or None
+
+
+def _granted_key(name: str) -> str:
+    return f"granted/{name}"
 
 
 def withhold_later_rights(tables: LedgerTables) -> None:
@@ -143,6 +159,8 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
     tables.access[entry.name] = entry
     if "backdate" in entry.withheld:
         tables.require_version(BACKDATE_RIGHT_VERSION)
+    if " @" in entry.role:
+        tables.require_version(TOKEN_EXPIRY_VERSION)
     if "force" in entry.extra:
         tables.use_cards()
     if entry.withheld or "relay" in entry.extra:

@@ -1,0 +1,86 @@
+"""Logs a gateway's requests: refusals and outages always, with a rate limit, and every request if that is turned on.
+
+No line contains a token, a query or a body. A caller is named only once the nodes have accepted its token, because the
+text of a wrong token may be a secret of another system.
+"""
+
+import logging
+import re
+import secrets
+from collections.abc import Sequence
+from typing import Final
+
+from aiohttp import web
+
+from raftpay.gateway.authentication import Network, source_of
+from raftpay.gateway.problems import Problem
+from raftpay.log import log_line
+from raftpay.wire.limits import ThrottledLog
+
+REQUEST_ID: Final = "X-Request-Id"
+
+_log: Final = logging.getLogger("raftpay.gateway")
+_access_log: Final = logging.getLogger("raftpay.access")
+# The id is copied into a header of the reply without escaping, so only these characters are safe.
+_VALID_ID: Final = re.compile(r"[A-Za-z0-9_:=+/-]{1,128}")
+# This is the form of the header in W3C Trace Context.
+_TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+_PATH_LENGTH_MAX: Final = 300
+
+
+class RequestLog:
+    """Writes the log lines about the requests of one worker."""
+
+    def __init__(self, trusted_proxies: Sequence[Network], *, logs_all: bool) -> None:
+        self._trusted_proxies, self._logs_all = trusted_proxies, logs_all
+        logins, calls = ThrottledLog(_log, "login refused"), ThrottledLog(_log, "call refused")
+        outages = ThrottledLog(_log, "call failed")
+        self._by_code = {
+            "token": logins,
+            "failed_logins": logins,
+            "role": calls,
+            "foreign_page": calls,
+            "unavailable": outages,
+            "outcome_unknown": outages,
+        }
+
+    def id_of(self, request: web.BaseRequest) -> str:
+        """Return the id that the caller or a proxy gave this request, or a new one. Without an access log it is ""."""
+        if not self._logs_all:
+            return ""
+        given = request.headers.get(REQUEST_ID, "")
+        return given if _VALID_ID.fullmatch(given) else secrets.token_hex(16)
+
+    def write(
+        self,
+        request: web.BaseRequest,
+        *,
+        request_id: str,
+        caller: str,
+        status: int,
+        problem: Problem | None,
+        seconds: float,
+    ) -> None:
+        """Log a request that has ended. `status` is 0 if it ended without a reply."""
+        warning = None if problem is None else self._by_code.get(problem.code)
+        if warning is None and not self._logs_all:
+            return
+        source = source_of(request, self._trusted_proxies)
+        traceparent = request.headers.get("traceparent", "")
+        optional = {
+            "code": "" if problem is None else problem.code,
+            "caller": caller,
+            "request_id": request_id,
+            "traceparent": traceparent if _TRACEPARENT.fullmatch(traceparent) else "",
+        }
+        fields: dict[str, object] = {
+            "method": request.method,
+            "path": request.raw_path.partition("?")[0][:_PATH_LENGTH_MAX],
+            "status": status,
+            "address": source,
+            **{key: value for key, value in optional.items() if value},
+        }
+        if warning is not None and problem is not None:
+            warning.write((source, caller, problem.code), **fields, reason=problem.detail)
+        if self._logs_all:
+            log_line(_access_log, logging.INFO, "request", **fields, duration_ms=round(seconds * 1000, 1))
