@@ -23,6 +23,7 @@ FROM_CONDA_FORGE = [
     "alsa-lib",
     "xorg-libx11",
     "nodejs >=22",
+    "docker-compose",
 ]
 FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx"]
 

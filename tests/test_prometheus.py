@@ -17,6 +17,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 from raftpay.local.sickness import Sickness
+from raftpay.relay.relay import _METRICS as RELAY_METRICS
 from raftpay.server.monitoring import status_metrics
 from tests.conftest import QUICK
 from tests.health.fake_indicators import Story
@@ -196,13 +197,14 @@ def test_rules_and_board_name_only_metrics_that_exist_and_prometheus_accepts_the
     _, text = get(port_of(cluster, "n1"), "/metrics")
     text += "".join(RequestCounts().lines(reaches_ledger=True))
     exported = set(re.findall(r"^(?:# TYPE )?(raftpay_\w+)", text, re.MULTILINE))
+    exported |= {f"raftpay_relay_{name}" for name in RELAY_METRICS}
     expressions = [*QUERIES, *(rule["expr"] for rule in RULES.values())]
 
     promtool("check", "metrics", given=text)
     assert set(re.findall(r"raftpay_\w+", " ".join(expressions))) <= exported
     filled = [each.replace("$job", "raftpay").replace("$__rate_interval", "1m") for each in QUERIES]
-    # Without trouble, backup or certificates a few panels stay empty.
-    empty = r"backup|certificate|condition|standby"
+    # Without trouble, backup, certificates, gateways or relays some panels stay empty.
+    empty = r"backup|certificate|condition|standby|gateway|relay"
     for expression in filled:
         query(expression)
         if not re.search(empty, expression):

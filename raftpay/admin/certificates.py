@@ -2,9 +2,13 @@
 
 wire/tls.py explains their purpose and the file names. A CA's file may contain several certificates, because the old CA
 stays trusted while it is being replaced. The private keys of the CAs should not be stored on any node.
+
+The HTTPS certificates of gateways have a third CA, which no node trusts, so a gateway's key opens nothing else.
 """
 
-from collections.abc import Sequence
+import ipaddress
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -28,6 +32,7 @@ ALL_ROLES: Final = "all"
 # Certificates are backdated by this much, because the clock of another machine may be behind.
 _EARLIER: Final = timedelta(hours=1)
 _AUTHORITIES: Final = (NODES_CA, CLIENTS_CA)
+GATEWAYS_CA: Final = "gateways-ca"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +49,8 @@ class CertificateFile:
 
     @property
     def role(self) -> str | None:
-        """Return the role that this certificate grants to a client, or ALL_ROLES. Return None for a CA certificate."""
-        if not self.names:
+        """Return the role that this certificate grants to a client, or ALL_ROLES. It is None for a CA or a gateway."""
+        if not self.names or self.issuer.startswith(GATEWAYS_CA):
             return None
         client = client_of(self.names)
         return "reader" if client is None else client[1] or ALL_ROLES
@@ -68,17 +73,20 @@ def make_authorities(cluster_id: str, folder: Path, *, replace: bool = False) ->
     written = []
     for name in _AUTHORITIES if replace else missing:
         older = b"" if name in missing else (folder / f"{name}.crt").read_bytes()
-        key = ec.generate_private_key(ec.SECP256R1())
-        subject = _subject(f"{name} of {cluster_id}")
-        usage = _key_usage(signs_certificates=True)
-        certificate = (
-            _builder(subject, subject, key, key, CA_DAYS)
-            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(usage, critical=True)
-            .sign(key, hashes.SHA256())
-        )
-        written += _write(folder, name, key, certificate.public_bytes(serialization.Encoding.PEM) + older)
+        written += _make_authority(cluster_id, folder, name, older)
     return written
+
+
+def _make_authority(cluster_id: str, folder: Path, name: str, older: bytes = b"") -> list[Path]:
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = _subject(f"{name} of {cluster_id}")
+    certificate = (
+        _builder(subject, subject, key, key, CA_DAYS)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    return _write(folder, name, key, certificate.public_bytes(serialization.Encoding.PEM) + older)
 
 
 def drop_old_authorities(folder: Path) -> list[Path]:
@@ -96,6 +104,26 @@ def make_node_certificate(cluster_id: str, folder: Path, node: str, *, days: int
     """Create the certificate that a node shows to peers and clients. Returns the files written; raises ConfigError."""
     names = [node_name(cluster_id, node), ANY_NODE]
     return _issue(folder, f"node-{node}", NODES_CA, names, days)
+
+
+def make_gateway_certificate(
+    cluster_id: str, folder: Path, gateway: str, hosts: Sequence[str], *, days: int = DAYS
+) -> list[Path]:
+    """Create or renew a gateway's HTTPS certificate, and its CA if there is none. Returns the files written.
+
+    `hosts` are the names and addresses at which callers reach it. If there are none, a renewal keeps the previous ones.
+    Raises ConfigError.
+    """
+    stem = f"gateway-{gateway}"
+    if not hosts and not (folder / f"{stem}.crt").exists():
+        raise ConfigError(f"there is no {stem}.crt in {folder} to renew: name the hosts at which callers reach it")
+    names = [*dict.fromkeys(hosts)] or _names(_load(folder / f"{stem}.crt")[0])
+    for name in names:
+        if isinstance(_alternative_name(name), x509.DNSName) and not re.fullmatch(r"(\*\.)?[A-Za-z0-9._-]+", name):
+            raise ConfigError(f"found the host {name!r}, expected a name or an IP address, without a port")
+    has_authority = (folder / f"{GATEWAYS_CA}.crt").exists()
+    written = [] if has_authority else _make_authority(cluster_id, folder, GATEWAYS_CA)
+    return written + _issue(folder, stem, GATEWAYS_CA, names, days)
 
 
 def make_client_certificate(
@@ -144,11 +172,27 @@ def refresh_host(folder: Path, host: Path, node: str) -> bool:
 
     `host` is the certificate folder inside the host's folder. Nothing happens if it does not exist. Raises ConfigError.
     """
+    names = (*(f"{authority}.crt" for authority in _AUTHORITIES), f"node-{node}.crt", f"node-{node}.key")
+    return _refresh(folder, host, {name: name for name in names})
+
+
+def refresh_gateway(folder: Path, copies: Path, gateway: str) -> bool:
+    """Like `refresh_host`, for the folder of a gateway."""
+    own = {f"gateway-{gateway}.{kind}": f"tls.{kind}" for kind in ("crt", "key")}
+    return _refresh(folder, copies, own | {f"{NODES_CA}.crt": f"{NODES_CA}.crt"})
+
+
+def refresh_relay(folder: Path, copies: Path) -> bool:
+    """Like `refresh_host`, for the folder of a relay."""
+    return _refresh(folder, copies, {f"{NODES_CA}.crt": f"{NODES_CA}.crt"})
+
+
+def _refresh(folder: Path, host: Path, names: Mapping[str, str]) -> bool:
     if not host.is_dir():
         return False
     has_changed = False
-    for name in (*(f"{authority}.crt" for authority in _AUTHORITIES), f"node-{node}.crt", f"node-{node}.key"):
-        source, copy = folder / name, host / name
+    for name, copy_name in names.items():
+        source, copy = folder / name, host / copy_name
         try:
             if source.exists() and (not copy.exists() or copy.read_bytes() != source.read_bytes()):
                 _replace(copy, source.read_bytes(), mode=0o600 if name.endswith(".key") else 0o644)
@@ -179,21 +223,28 @@ def _names(certificate: x509.Certificate) -> list[str]:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
         return []
-    return extension.value.get_values_for_type(x509.DNSName)
+    return [str(name.value) for name in extension.value if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
+def _alternative_name(name: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(name))
+    except ValueError:
+        return x509.DNSName(name.encode("ascii", "replace").decode())
 
 
 def _issue(folder: Path, stem: str, authority: str, names: Sequence[str], days: int) -> list[Path]:
     issuer, issuer_key = _authority(folder, authority)
     key = ec.generate_private_key(ec.SECP256R1())
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if authority == NODES_CA:
+    uses = [] if authority == GATEWAYS_CA else [ExtendedKeyUsageOID.CLIENT_AUTH]
+    if authority != CLIENTS_CA:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     certificate = (
         _builder(_subject(names[0]), issuer.subject, key, issuer_key, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([_alternative_name(name) for name in names]), critical=False)
         .sign(issuer_key, hashes.SHA256())
     )
     return _write(folder, stem, key, certificate.public_bytes(serialization.Encoding.PEM))

@@ -1,26 +1,29 @@
 """Generates the files for a cluster on several machines: cluster.toml, certificates, and a folder for each host.
 
 `raftpay init` calls `make_cluster` for a new cluster or standby. That contacts no node; bootstrap.py starts the ledger.
+site.py adds gateways, relays and tokens.
 
 `raftpay member replace` uses `NewHost` for a machine that replaces another. The new host's cluster file lists the
 members as they will be after the replacement. The files of the other hosts stay unchanged, because a node reads the
 addresses that its file lacks from the log.
 """
 
+import contextlib
 import copy
 import ipaddress
 import json
 import shutil
 import tomllib
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote, urlsplit
 
 from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.atomic_file import replace_atomically
-from raftpay.backup.keys import BackupKeys
+from raftpay.backup.keys import BackupKeys, make_key_files
 from raftpay.config import ClusterConfig, NodeConfig, name_complaint, parse
 from raftpay.errors import ConfigError
 from raftpay.protocol import MemberInfo
@@ -32,6 +35,8 @@ CLIENT_PORT: Final = 7201
 METRICS_PORT: Final = 9701
 KEY_NAME: Final = "backup.key"
 IDENTITY_NAME: Final = "backup.identity"
+# This folder has the systemd units and the script that installs them. deploy/ has links to the units.
+_HOST_FILES: Final = Path(__file__).with_name("host_files")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,16 +125,18 @@ def make_cluster(
     metrics_port: int = 0,
     standby_of: PrimarySettings | None = None,
     spares: Container[str] = (),
+    backup: str = "",
 ) -> dict[str, Path]:
     """Create a new cluster's files in a new folder, and return the folder to copy to each node's host.
 
     `hosts` maps each node name to the host name or address at which clients and peers reach the node. Several nodes on
-    one host get consecutive ports. A `metrics_port` of 0 disables metrics. Raises ConfigError if the arguments do not
-    describe a valid cluster, or if the folder exists.
+    one host get consecutive ports. A `metrics_port` of 0 disables metrics. `backup` is the URL of an encrypted
+    backup, whose keys are created too. Raises ConfigError if the arguments do not describe a valid cluster, or if the
+    folder exists.
     """
     inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
     text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
-    text += inherited.sections
+    text += section("backup", {"target": backup, "key": KEY_NAME}) if backup else inherited.sections
     config = parse(text, folder / "cluster.toml")
     for node in config.nodes.values():
         if taken := inherited.addresses & {node.peer, node.client}:
@@ -141,8 +148,15 @@ def make_cluster(
         folder.mkdir(parents=True)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be made: {error.strerror}. Name another folder with --folder") from error
-    try:
+    with removed_on_failure(folder):
         return _fill(config, text, inherited)
+
+
+@contextlib.contextmanager
+def removed_on_failure(folder: Path) -> Iterator[None]:
+    """Remove a new folder if the block that fills it fails, so that the command can be repeated."""
+    try:
+        yield
     except BaseException as error:
         shutil.rmtree(folder, ignore_errors=True)
         if isinstance(error, OSError):
@@ -157,7 +171,11 @@ def _fill(config: ClusterConfig, text: str, inherited: PrimarySettings) -> dict[
     if config.tls is not None and not inherited.certificates:
         make_authorities(config.cluster_id, config.tls.folder)
         make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
-    return {name: make_host(config, name, text, inherited.keys) for name in config.nodes}
+    keys = inherited.keys
+    if config.backup is not None and config.standby is None:
+        keys = {KEY_NAME: config.path.with_name(KEY_NAME)}
+        make_key_files(config.cluster_id, keys[KEY_NAME], config.path.with_name(IDENTITY_NAME))
+    return {name: make_host(config, name, text, keys) for name in config.nodes}
 
 
 def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[str, Path]) -> Path:
@@ -170,7 +188,34 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
         own = make_node_certificate(config.cluster_id, config.tls.folder, name)
         authorities = [config.tls.folder / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA)]
         _copy({path.name: path for path in (*own, *authorities)}, host / "tls")
+        # The unit lets a node write only to the folders that it lists.
+        usual, folder = "ReadWritePaths=-/mnt/backup", backup_folder(config)
+        listed = json.dumps(f"-{folder}".replace("%", "%%"), ensure_ascii=False)
+        add_unit(host, "raftpay@.service", {usual: f"{usual} {listed}"} if folder else {})
     return host
+
+
+def backup_folder(config: ClusterConfig) -> str:
+    """Return the path of the backup's target if that is a folder, or else ""."""
+    target = "" if config.backup is None else config.backup.target
+    return unquote(urlsplit(target).path) if target.startswith("file://") else ""
+
+
+def add_unit(host: Path, name: str, replacements: Mapping[str, str]) -> None:
+    """Put a systemd unit into a host's folder, with some of its text replaced, and the script that installs it."""
+    text = (_HOST_FILES / name).read_text()
+    for old, new in replacements.items():
+        assert old in text, f"{name} lacks {old}"
+        text = text.replace(old, new)
+    (host / "units").mkdir(exist_ok=True)
+    (host / "units" / name).write_text(text, encoding="utf-8")
+    shutil.copyfile(_HOST_FILES / "install.sh", host / "install.sh")
+
+
+def write_secret(path: Path, text: str) -> None:
+    """Create a file that only its owner can read."""
+    path.touch(mode=0o600, exist_ok=False)
+    path.write_text(text, encoding="utf-8")
 
 
 def _copy(files: Mapping[str, Path], folder: Path) -> None:
@@ -193,7 +238,7 @@ def _render(
     text = "\n".join(lines) + "\n"
     on_host: dict[str, int] = {}
     for name, given in hosts.items():
-        host = _bare(name, given)
+        host = bare_host(name, given)
         offset = on_host[host] = on_host.get(host, -1) + 1
         table = node_table(name, host, [port and port + offset for port in ports])
         text += section(f"nodes.{name}", table | ({"spare": True} if name in spares else {}))
@@ -205,7 +250,7 @@ def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
 
     `ports` holds the peer, client and metrics ports. A metrics port of 0 disables metrics.
     """
-    host, (peer, client, metrics) = _bare(name, host), ports
+    host, (peer, client, metrics) = bare_host(name, host), ports
     shown = f"[{host}]" if _is_ipv6(host) else host
     table: dict[str, object] = {"peer": f"{shown}:{peer}", "client": f"{shown}:{client}"}
     # Nodes listen on all interfaces, because a host may resolve its own name to a loopback address.
@@ -224,7 +269,7 @@ def section(name: str, table: Mapping[str, object]) -> str:
     )
 
 
-def _bare(name: str, host: str) -> str:
+def bare_host(name: str, host: str) -> str:
     """Return the host without IPv6 brackets. Raises ConfigError if the text also contains a port or a path."""
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if not _is_ipv6(bare) and set(host) & set("[]:/"):

@@ -48,7 +48,16 @@ def test_the_folder_has_the_present_members_and_no_secret_but_its_own(tmp_path):
     host.write_folder()
 
     files = sorted(path.name for path in host.folder.rglob("*.*"))
-    assert files == ["backup.key", "clients-ca.crt", "cluster.toml", "node-n5.crt", "node-n5.key", "nodes-ca.crt"]
+    assert files == [
+        "backup.key",
+        "clients-ca.crt",
+        "cluster.toml",
+        "install.sh",
+        "node-n5.crt",
+        "node-n5.key",
+        "nodes-ca.crt",
+        "raftpay@.service",
+    ]
     assert not any(path.stat().st_mode & 0o077 for path in (host.folder, *host.folder.rglob("*.key")))
     new = load(host.folder / "cluster.toml")
     assert (list(new.nodes), new.spares, new.node("n5").zone) == (["n1", "n3", "n4", "n5"], ("n5",), "zn2")

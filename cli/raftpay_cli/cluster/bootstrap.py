@@ -4,9 +4,11 @@ import click
 import msgspec
 
 from raftpay.admin.bootstrap import bootstrap_cluster as found_cluster
+from raftpay.admin.site import grant_first_tokens, read_first_tokens
+from raftpay.errors import ClientError
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit
+from raftpay_cli.output import emit, say
 from raftpay_cli.settings import CliSettings
 
 
@@ -17,11 +19,23 @@ def found(settings: CliSettings) -> int:
 
     Repeating the command changes nothing, and exits with 0. It exits with 4 if not all nodes are up within --deadline,
     and with 1 if the bootstrap is refused, for example because a reachable node already has this cluster's data.
-    `raftpay up` and `raftpay demo` bootstrap their own clusters.
+    It also grants the tokens that `raftpay init` has prepared. `raftpay up` and `raftpay demo` bootstrap their own
+    clusters.
     """
-    result = found_cluster(settings.cluster(), deadline_s=settings.deadline_s)
+    config = settings.cluster()
+    tokens = read_first_tokens(config)
+    result = found_cluster(config, deadline_s=settings.deadline_s)
+    if tokens:
+        try:
+            grant_first_tokens(config, tokens, deadline_s=settings.deadline_s)
+        except ClientError:
+            say("The cluster is bootstrapped, but not all its tokens are granted yet. It is safe to run this again.")
+            raise
     members = ", ".join(result.members)
-    message = f"bootstrapped with {members}" if result.is_new else f"already bootstrapped, nothing changed: {members}"
+    again = "already bootstrapped" if tokens else "already bootstrapped, nothing changed"
+    message = f"bootstrapped with {members}" if result.is_new else f"{again}: {members}"
+    if tokens:
+        message += f"; granted the tokens of {', '.join(tokens)}"
     settings.mark_done(f"{message}.")
     emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK

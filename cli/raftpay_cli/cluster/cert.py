@@ -1,4 +1,4 @@
-"""The `raftpay cert` commands, which create and list the TLS certificates of nodes and clients."""
+"""The `raftpay cert` commands, which create and list the TLS certificates of nodes, gateways and clients."""
 
 import math
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from raftpay.errors import ConfigError
 from raftpay.health.resource_rules import EXPIRY_WARNING_S
 from raftpay.protocol import Role
 from raftpay.wire.tls import CLIENTS_CA, NODES_CA
-from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table
 from raftpay_cli.settings import CliSettings
@@ -84,6 +84,25 @@ def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
 
 @cert.command()
 @click.argument("name")
+@click.argument("hosts", metavar="[HOST]...", nargs=-1)
+@days_option
+@pass_settings
+def gateway(settings: CliSettings, name: str, hosts: Sequence[str], days: int) -> int:
+    """Create or renew the HTTPS certificate of the gateway NAME. Its callers must trust gateways-ca.crt.
+
+    Each HOST is a name or an IP address at which callers reach it. Without any, a renewal keeps the previous ones.
+    """
+    if complaint := name_complaint(name):
+        raise ConfigError(f"the gateway's name: {complaint}")
+    folder = _tls(settings).folder
+    written = certificates.make_gateway_certificate(settings.cluster().cluster_id, folder, name, hosts, days=days)
+    _refresh_hosts(settings)
+    _warn_if_cut_short(folder, certificates.GATEWAYS_CA, days)
+    return _report_written(settings, written, "Put both in place of the gateway's tls.crt and tls.key, and restart it.")
+
+
+@cert.command()
+@click.argument("name")
 @click.option(
     "--role",
     type=click.Choice([*(role.value for role in Role), ALL_ROLES]),
@@ -110,6 +129,12 @@ def client(settings: CliSettings, name: str, role: str | None, days: int) -> int
     written = certificates.make_client_certificate(
         settings.cluster().cluster_id, folder, name, role=role or "", days=days
     )
+    if role is None and certificates.last_role(folder, name) == ALL_ROLES:
+        warn(
+            f"without --role, this certificate grants everything: {name} can move all money and grant any role, and "
+            "does not appear in `raftpay access list`. If you did not mean that, delete its key before anybody copies "
+            "it, and run this again with --role. Use --role all to confirm it."
+        )
     role = certificates.last_role(folder, name)
     rights = "may do everything; --role limits that" if role == ALL_ROLES else f"has the role {role}"
     _warn_if_cut_short(folder, CLIENTS_CA, days)
@@ -162,7 +187,14 @@ def _refresh_hosts(settings: CliSettings) -> None:
     """Update the certificate copies in the per-host folders of `raftpay init`, so no new host gets outdated CAs."""
     config, folder = settings.cluster(), _tls(settings).folder
     hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
-    if changed := [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]:
+    changed = [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]
+    # `raftpay init` puts the file `options` into these folders, which tells them from others of the same name.
+    for copies in sorted(path.parent for path in config.path.parent.glob("*/*/options")):
+        if (copies.name == "relay" and certificates.refresh_relay(folder, copies)) or (
+            copies.name == "gateway" and certificates.refresh_gateway(folder, copies, copies.parent.name)
+        ):
+            changed.append(f"{copies.parent.name}/{copies.name}")
+    if changed:
         say(f"Also updated the copies in {', '.join(changed)}.")
 
 

@@ -104,7 +104,7 @@ def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(
         assert raftpay("cert", *line.split()).exit_code == ExitCode.OK
     with (pay / "cluster.toml").open("a") as file:
         file.write('[nodes.n4]\npeer = "host4:7101"\nclient = "host4:7201"\ndata = "data-n4"\njoins = true\n')
-    blocks = (Path(__file__).parents[2] / "docs" / "operate" / "members.md").read_text().split("```")[1::2]
+    blocks = (Path(__file__).parents[3] / "docs" / "operate" / "members.md").read_text().split("```")[1::2]
     (steps,) = [block.partition("\n")[2] for block in blocks if "raftpay cert node n4" in block]
 
     subprocess.run(["/bin/sh", "-ec", steps.replace("raftpay ", f"{sys.executable} -m raftpay_cli ")], check=True)

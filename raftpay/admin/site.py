@@ -1,0 +1,211 @@
+"""Adds the rest of a site to the files of a new cluster: gateways, relays and the first tokens.
+
+cluster_files.py creates a folder for each node. A gateway or relay gets the subfolder `gateway` or `relay` there, or in
+a folder of its own if its host runs no node. The script install.sh in each folder installs whatever the folder holds.
+
+A token can be granted only once the cluster runs. So `raftpay init` creates the token files and lists them in
+`first-tokens.toml`, and `raftpay found` grants them.
+"""
+
+import base64
+import secrets
+import shutil
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from raftpay.addresses import is_loopback, split_address
+from raftpay.admin.certificates import make_gateway_certificate, refresh_gateway
+from raftpay.admin.cluster_files import add_unit, bare_host, section, write_secret
+from raftpay.client import Client
+from raftpay.client.ids import new_token
+from raftpay.config import ClusterConfig, name_complaint
+from raftpay.errors import ConfigError
+from raftpay.ledger.types import ExtraRight
+from raftpay.protocol import Role
+from raftpay.wire.tls import NODES_CA
+
+GATEWAY_PORT: Final = 7300
+RELAY_METRICS_PORT: Final = 9702
+GRANTS_NAME: Final = "first-tokens.toml"
+SECRET_NAME: Final = "webhook.secret"  # noqa: S105 - a file name
+BACKUP_ENV_NAME: Final = "backup.env"
+_RELAY: Final = "relay"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteOptions:
+    """Says what a site has besides its nodes."""
+
+    # These two map the name of a host's folder to the host's name or address.
+    gateways: Mapping[str, str] = field(default_factory=dict)
+    relays: Mapping[str, str] = field(default_factory=dict)
+    # The URL to which the relays send events.
+    webhook: str = ""
+    tokens: Mapping[str, Role] = field(default_factory=dict)
+    # A file with the environment variables for the backup's bucket, of which each node gets a copy.
+    backup_env: Path | None = None
+    gateway_port: int = GATEWAY_PORT
+    # A port of 0 disables the relays' metrics.
+    relay_metrics_port: int = RELAY_METRICS_PORT
+
+
+@dataclass(frozen=True, slots=True)
+class SiteProcess:
+    """A gateway or relay that was prepared."""
+
+    # The name of its host's folder.
+    name: str
+    host: str
+    # The "host:port" on which it listens, or "" for a relay without metrics.
+    listen: str
+
+    @property
+    def port(self) -> int:
+        return split_address(self.listen)[1]
+
+    @property
+    def url(self) -> str:
+        return f"https://{_with_port(self.host, self.port)}"
+
+
+class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One section of `first-tokens.toml`."""
+
+    role: Role
+    extra: tuple[ExtraRight, ...] = ()
+
+
+def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SiteProcess], list[SiteProcess]]:
+    """Add a site's files to the new folder of `config`, and return its gateways and its relays.
+
+    Raises ConfigError or OSError, after which the caller should remove the folder.
+    """
+    _check_names(config, options)
+    # Processes on one host get different ports. This holds the hosts and ports that are in use.
+    taken = {
+        (split_address(node.client)[0], split_address(address)[1])
+        for node in config.nodes.values()
+        for address in filter(None, (node.peer, node.client, node.metrics))
+    }
+    gateways = [_place(name, host, options.gateway_port, taken) for name, host in options.gateways.items()]
+    relays = [_place(name, host, options.relay_metrics_port, taken) for name, host in options.relays.items()]
+    grants = {name: Grant(role) for name, role in options.tokens.items()}
+    if relays:
+        grants[_RELAY] = Grant(Role.READER, ("relay",))
+        write_secret(
+            config.path.with_name(SECRET_NAME), f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}\n"
+        )
+    _write_grants(config, grants)
+    for gateway in gateways:
+        _add_gateway(config, gateway)
+    for relay in relays:
+        _add_relay(config, relay, options.webhook)
+    if options.backup_env is not None:
+        for name in config.nodes:
+            write_secret(config.path.parent / name / BACKUP_ENV_NAME, options.backup_env.read_text(errors="replace"))
+    return gateways, relays
+
+
+def _check_names(config: ClusterConfig, options: SiteOptions) -> None:
+    for option, names in (("--gateway", options.gateways), ("--relay", options.relays), ("--token", options.tokens)):
+        for name in names:
+            if complaint := name_complaint(name):
+                raise ConfigError(f"{option}: {complaint}")
+    if "tls" in (*options.gateways, *options.relays):
+        raise ConfigError("a host cannot be called tls, because that folder holds the keys of the CAs")
+    assert config.tls is not None
+    for name in (config.tls.client, *([_RELAY] if options.relays else [])):
+        if name in options.tokens:
+            raise ConfigError(f"--token: the name {name} is taken by the site's own {name}. Choose another")
+
+
+def _place(name: str, given_host: str, port: int, taken: set[tuple[str, int]]) -> SiteProcess:
+    """Give a process the first port from `port` on that is free on its host, and add that to `taken`."""
+    host = bare_host(name, given_host)
+    while (host, port) in taken:
+        port += 1
+    if not port:
+        return SiteProcess(name, host, "")
+    taken.add((host, port))
+    every = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - other hosts must reach it
+    return SiteProcess(name, host, _with_port(host if is_loopback(host) else every, port))
+
+
+def _with_port(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _tls_folder(config: ClusterConfig) -> Path:
+    if config.tls is None:
+        raise ConfigError(f"{config.path} has no section [tls], and a cluster without TLS has no tokens")
+    return config.tls.folder
+
+
+def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str) -> Path:
+    """Create the subfolder of a gateway or relay, with what both need to reach the nodes."""
+    folder = config.path.parent / process.name / kind
+    folder.mkdir(parents=True)
+    shutil.copy(_tls_folder(config) / f"{NODES_CA}.crt", folder)
+    addresses = " ".join(f"--address {address}" for address in config.client_addresses)
+    (folder / "options").write_text(f"# If you have a standby, add its nodes too.\nOPTIONS={addresses}\n")
+    return folder
+
+
+def _add_gateway(config: ClusterConfig, gateway: SiteProcess) -> None:
+    folder = _make_folder(config, gateway, "gateway")
+    make_gateway_certificate(config.cluster_id, _tls_folder(config), gateway.name, [gateway.host, "localhost"])
+    refresh_gateway(_tls_folder(config), folder, gateway.name)
+    add_unit(
+        folder.parent, "raftpay-gateway.service", {f"--listen 0.0.0.0:{GATEWAY_PORT}": f"--listen {gateway.listen}"}
+    )
+
+
+def _add_relay(config: ClusterConfig, relay: SiteProcess, webhook: str) -> None:
+    folder = _make_folder(config, relay, "relay")
+    for source in (config.path.with_name(SECRET_NAME), _tls_folder(config) / f"{_RELAY}.token"):
+        write_secret(folder / source.name, source.read_text())
+    # The ledger is new, so "start" repeats nothing, and no event is skipped if the relay starts late.
+    endpoint = {"url": webhook, "secret_file": SECRET_NAME, "after": "start", "internal": False}
+    # The file is private because the URL may contain a password.
+    write_secret(
+        folder / "relay.toml", "# docs/reference/relay.md explains all keys." + section("webhook.main", endpoint)
+    )
+    metrics = relay.listen and f" --metrics {relay.listen}"
+    add_unit(folder.parent, "raftpay-relay.service", {f" --metrics 0.0.0.0:{RELAY_METRICS_PORT}": metrics})
+
+
+def _write_grants(config: ClusterConfig, grants: Mapping[str, Grant]) -> None:
+    for name in grants:
+        write_secret(_tls_folder(config) / f"{name}.token", f"{new_token(name)}\n")
+    if grants:
+        sections = "".join(section(name, msgspec.to_builtins(grant)) for name, grant in grants.items())
+        head = "# `raftpay found` grants these roles to the tokens in tls/, and then removes this file.\n"
+        config.path.with_name(GRANTS_NAME).write_text(head + sections)
+
+
+def read_first_tokens(config: ClusterConfig) -> dict[str, tuple[Grant, str]]:
+    """Return the grant and the token of each name that `raftpay found` has yet to grant. Raises ConfigError."""
+    path = config.path.with_name(GRANTS_NAME)
+    if not path.exists():
+        return {}
+    try:
+        grants = msgspec.convert(tomllib.loads(path.read_text()), dict[str, Grant])
+        tokens = {name: (_tls_folder(config) / f"{name}.token").read_text().strip() for name in grants}
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"the tokens in {path} cannot be read: {error}. Nothing was done") from error
+    if wrong := [name for name, token in tokens.items() if not token.startswith(f"{name}.")]:
+        raise ConfigError(f"tls/{wrong[0]}.token is not the token that `raftpay init` made. Nothing was done")
+    return {name: (grant, tokens[name]) for name, grant in grants.items()}
+
+
+def grant_first_tokens(config: ClusterConfig, tokens: Mapping[str, tuple[Grant, str]], *, deadline_s: float) -> None:
+    """Grant the tokens of `read_first_tokens`, and remove their list. Raises ClientError; it is safe to repeat."""
+    with Client(config.client_addresses, certificate=config.certificate, deadline_s=deadline_s) as client:
+        for name, (grant, token) in tokens.items():
+            client.add_access(name, grant.role, extra=grant.extra, token=token)
+    config.path.with_name(GRANTS_NAME).unlink()
