@@ -344,9 +344,7 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since command
     version 5, the role may be followed by withheld rights and then by extra rights, as in "payer -backdate +force".
-    role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since version
-    5, each withheld right follows after " -", as in "payer -capture", and then each extra right after " +". Since
-    version 6, an expiry in nanoseconds of ledger time comes before them, after " @".
+    Since command version 6, an expiry in nanoseconds of ledger time may come before them, after " @".
     token: the SHA-256 of the caller's token, or empty once access is revoked.
     accounts: the prefix of the account ids that the caller is limited to, or "" for all accounts. Since command version
     4 the prefix is kept after a revocation, because it decides who may end that caller's holds.
