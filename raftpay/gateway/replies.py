@@ -23,7 +23,9 @@ SHORT_BYTES: Final = 16 * 1024
 def reply_with(request: web.BaseRequest, body: bytes, status: int, headers: dict[str, str]) -> web.StreamResponse:
     """Return a reply with a short body. `headers` are not escaped, so they must not contain any text from a caller."""
     if request.keep_alive and request.version == HttpVersion11 and request.method != "HEAD":
-        return _ShortReply(b"%b%d\r\n\r\n%b" % (_head(int(time.time()), status, *headers.items()), len(body), body))
+        return _ShortReply(
+            b"%b%d\r\n\r\n%b" % (_head(int(time.time()), status, *headers.items()), len(body), body), status
+        )
     return web.Response(body=body, status=status, headers={**HEADERS, **headers})
 
 
@@ -60,8 +62,8 @@ class _ShortReply(web.StreamResponse):
 
     keep_alive = True
 
-    def __init__(self, whole: bytes) -> None:
-        super().__init__()
+    def __init__(self, whole: bytes, status: int) -> None:
+        super().__init__(status=status)
         self._whole = whole
 
     def force_close(self) -> None:
