@@ -2,15 +2,11 @@
 
 cluster_files.py creates a folder for each node. A gateway or relay gets the subfolder `gateway` or `relay` there, or in
 a folder of its own if its host runs no node. The script install.sh in each folder installs whatever the folder holds.
-
-A token can be granted only once the cluster runs. So `raftpay init` creates the token files and lists them in
-`first-tokens.toml`, and `raftpay found` grants them.
 """
 
 import base64
 import secrets
 import shutil
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,17 +17,15 @@ import msgspec
 from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import make_gateway_certificate, refresh_gateway
 from raftpay.admin.cluster_files import add_unit, bare_host, section, write_secret
-from raftpay.client import Client
+from raftpay.admin.first_tokens import GRANTS_NAME, Grant, tls_folder
 from raftpay.client.ids import new_token
 from raftpay.config import ClusterConfig, name_complaint
 from raftpay.errors import ConfigError
-from raftpay.ledger.types import ExtraRight
 from raftpay.protocol import Role
 from raftpay.wire.tls import NODES_CA
 
 GATEWAY_PORT: Final = 7300
 RELAY_METRICS_PORT: Final = 9702
-GRANTS_NAME: Final = "first-tokens.toml"
 SECRET_NAME: Final = "webhook.secret"  # noqa: S105 - a file name
 BACKUP_ENV_NAME: Final = "backup.env"
 _RELAY: Final = "relay"
@@ -71,13 +65,6 @@ class SiteProcess:
     @property
     def url(self) -> str:
         return f"https://{_with_port(self.host, self.port)}"
-
-
-class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One section of `first-tokens.toml`."""
-
-    role: Role
-    extra: tuple[ExtraRight, ...] = ()
 
 
 def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SiteProcess], list[SiteProcess]]:
@@ -140,17 +127,11 @@ def _with_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _tls_folder(config: ClusterConfig) -> Path:
-    if config.tls is None:
-        raise ConfigError(f"{config.path} has no section [tls], and a cluster without TLS has no tokens")
-    return config.tls.folder
-
-
 def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str) -> Path:
     """Create the subfolder of a gateway or relay, with what both need to reach the nodes."""
     folder = config.path.parent / process.name / kind
     folder.mkdir(parents=True)
-    shutil.copy(_tls_folder(config) / f"{NODES_CA}.crt", folder)
+    shutil.copy(tls_folder(config) / f"{NODES_CA}.crt", folder)
     addresses = " ".join(f"--address {address}" for address in config.client_addresses)
     (folder / "options").write_text(f"# If you have a standby, add its nodes too.\nOPTIONS={addresses}\n")
     return folder
@@ -158,8 +139,8 @@ def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str) -> Path
 
 def _add_gateway(config: ClusterConfig, gateway: SiteProcess) -> None:
     folder = _make_folder(config, gateway, "gateway")
-    make_gateway_certificate(config.cluster_id, _tls_folder(config), gateway.name, [gateway.host, "localhost"])
-    refresh_gateway(_tls_folder(config), folder, gateway.name)
+    make_gateway_certificate(config.cluster_id, tls_folder(config), gateway.name, [gateway.host, "localhost"])
+    refresh_gateway(tls_folder(config), folder, gateway.name)
     add_unit(
         folder.parent, "raftpay-gateway.service", {f"--listen 0.0.0.0:{GATEWAY_PORT}": f"--listen {gateway.listen}"}
     )
@@ -167,7 +148,7 @@ def _add_gateway(config: ClusterConfig, gateway: SiteProcess) -> None:
 
 def _add_relay(config: ClusterConfig, relay: SiteProcess, webhook: str) -> None:
     folder = _make_folder(config, relay, "relay")
-    for source in (config.path.with_name(SECRET_NAME), _tls_folder(config) / f"{_RELAY}.token"):
+    for source in (config.path.with_name(SECRET_NAME), tls_folder(config) / f"{_RELAY}.token"):
         write_secret(folder / source.name, source.read_text())
     # The ledger is new, so "start" repeats nothing, and no event is skipped if the relay starts late.
     endpoint = {"url": webhook, "secret_file": SECRET_NAME, "after": "start", "internal": False}
@@ -181,31 +162,8 @@ def _add_relay(config: ClusterConfig, relay: SiteProcess, webhook: str) -> None:
 
 def _write_grants(config: ClusterConfig, grants: Mapping[str, Grant]) -> None:
     for name in grants:
-        write_secret(_tls_folder(config) / f"{name}.token", f"{new_token(name)}\n")
+        write_secret(tls_folder(config) / f"{name}.token", f"{new_token(name)}\n")
     if grants:
         sections = "".join(section(name, msgspec.to_builtins(grant)) for name, grant in grants.items())
         head = "# `raftpay found` grants these roles to the tokens in tls/, and then removes this file.\n"
         config.path.with_name(GRANTS_NAME).write_text(head + sections)
-
-
-def read_first_tokens(config: ClusterConfig) -> dict[str, tuple[Grant, str]]:
-    """Return the grant and the token of each name that `raftpay found` has yet to grant. Raises ConfigError."""
-    path = config.path.with_name(GRANTS_NAME)
-    if not path.exists():
-        return {}
-    try:
-        grants = msgspec.convert(tomllib.loads(path.read_text()), dict[str, Grant])
-        tokens = {name: (_tls_folder(config) / f"{name}.token").read_text().strip() for name in grants}
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"the tokens in {path} cannot be read: {error}. Nothing was done") from error
-    if wrong := [name for name, token in tokens.items() if not token.startswith(f"{name}.")]:
-        raise ConfigError(f"tls/{wrong[0]}.token is not the token that `raftpay init` made. Nothing was done")
-    return {name: (grant, tokens[name]) for name, grant in grants.items()}
-
-
-def grant_first_tokens(config: ClusterConfig, tokens: Mapping[str, tuple[Grant, str]], *, deadline_s: float) -> None:
-    """Grant the tokens of `read_first_tokens`, and remove their list. Raises ClientError; it is safe to repeat."""
-    with Client(config.client_addresses, certificate=config.certificate, deadline_s=deadline_s) as client:
-        for name, (grant, token) in tokens.items():
-            client.add_access(name, grant.role, extra=grant.extra, token=token)
-    config.path.with_name(GRANTS_NAME).unlink()

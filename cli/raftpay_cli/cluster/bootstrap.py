@@ -4,7 +4,7 @@ import click
 import msgspec
 
 from raftpay.admin.bootstrap import bootstrap_cluster as found_cluster
-from raftpay.admin.site import grant_first_tokens, read_first_tokens
+from raftpay.admin.first_tokens import grant_first_tokens, read_first_tokens
 from raftpay.errors import ClientError
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
