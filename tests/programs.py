@@ -25,7 +25,7 @@ FROM_CONDA_FORGE = [
     "nodejs >=22",
     "docker-compose",
 ]
-FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx"]
+FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx", "spin"]
 
 
 async def fetch(folder: Path) -> None:
