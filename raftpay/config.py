@@ -118,6 +118,8 @@ class BackupConfig:
     lease_s: float | None = dataclasses.field(default=None, metadata={"low": 2.0, "high": 3600.0})
     # The interval in seconds at which new log entries are uploaded to the backup.
     interval_s: float = dataclasses.field(default=0.5, metadata={"low": 0.02, "high": 2.0})
+    # If true, no entry is acknowledged or shown before it is in the target. This needs a lease.
+    synchronous: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,11 +411,14 @@ def _tls(reader: _Reader, document: Mapping[str, object]) -> TlsConfig:
 def _backup(reader: _Reader, document: Mapping[str, object]) -> BackupConfig:
     table = reader.table("backup", document)
     names, fields = ("lease_s", "interval_s"), BackupConfig.__dataclass_fields__
-    reader.check_keys("backup", table, ("target", "key", "keep", *names))
+    reader.check_keys("backup", table, ("target", "key", "keep", "synchronous", *names))
     times = {name: reader.number("backup", fields[name], table[name]) for name in names if name in table}
     keep = reader.text("backup", "keep", table, form=DAYS, expected=DAYS_FORM) if "keep" in table else None
     keep_days = None if keep is None else int(keep[:-1])
-    return BackupConfig(*_place(reader, "backup", "target", table), keep_days, **times)
+    synchronous = _flag(reader, "backup", "synchronous", table)
+    if synchronous and "lease_s" not in table:
+        raise reader.error("backup", "synchronous", "found no lease_s beside it, expected one such as lease_s = 3")
+    return BackupConfig(*_place(reader, "backup", "target", table), keep_days, **times, synchronous=synchronous)
 
 
 def _standby(reader: _Reader, document: Mapping[str, object]) -> StandbyConfig:

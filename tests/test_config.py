@@ -180,6 +180,10 @@ BAD_FILES = {
         GOOD + '[backup]\ntarget = "/mnt/backup"\n',
         '[backup] target: found "/mnt/backup", expected file:///FOLDER with the whole path, or s3://BUCKET/PREFIX',
     ),
+    "synchronous_without_lease": (
+        GOOD + '[backup]\ntarget = "file:///mnt/backup"\nsynchronous = true\n',
+        "[backup] synchronous: found no lease_s beside it, expected one such as lease_s = 3",
+    ),
     "not_toml": ("[cluster\n", "is not TOML: Expected ']' at the end of a table declaration (at line 1, column 9)"),
     "unknown_section": (
         GOOD + "[limit]\n",

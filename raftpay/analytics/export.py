@@ -131,12 +131,17 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
     journal, snapshot = replica.journal, replica.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
     index = max(start, journal.committed_index)
+    released_index = 0
     if leader is not None and leader.founding_id == _bootstrap_id_of(replica):
+        released_index = leader.applied_index
         shared = min(leader.commit_index, journal.last_index)
         # An entry of the leader's term proves that our log equals the leader's up to there (Raft paper 5.3).
         if shared > index and journal.term_at(shared) == leader.term:
             index = shared
     for entry in entries_between(journal, start + 1, index):
+        # With a synchronous backup, a committed entry may still be lost until some node has applied it.
+        if entry.index > released_index and replica.machine.synchronous_term:
+            return entry.index - 1
         apply_entry(entry, replica.machine)
         for segment in replica.ledger.segments():
             if segment.number < replica.archive.segments:

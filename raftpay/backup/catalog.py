@@ -5,10 +5,14 @@ names of the blocks alone tell which entries a backup has, and whether they belo
 
     log-CLUSTER-BOOTSTRAP_ID.2/SHARDS/LAST-FIRST-TIME-BEFORE-AFTER-SHA256    format 2
     log-CLUSTER-BOOTSTRAP_ID/FIRST-LAST-TIME-SHA256                          format 1, no longer written
+    log-CLUSTER-BOOTSTRAP_ID.tail/SHARDS/…                                   the tail, named as in format 2
 
 BEFORE and AFTER are links: hashes of the end of the log before and after the block. They chain the blocks together, and
 are in the name because nodes cannot decrypt what they ship. Names sort by their last entry, in subfolders of at most a
 thousand, so a listing can begin at any entry however long the log is.
+
+The tail has the many small blocks of a synchronous backup (tail_shipper.py). The ordinary blocks repeat its entries a
+moment later, so readers list the tail only beyond their end, and its length costs them nothing.
 """
 
 import hashlib
@@ -54,6 +58,10 @@ class LogBlock:
     after: str = UNKNOWN_LINK
     size_bytes: int = 0
 
+    @property
+    def is_in_tail(self) -> bool:
+        return ".tail/" in self.name
+
 
 def link_after(before: str, entries: Sequence[Entry]) -> str:
     """Return the log's chain hash (its link) after these entries, given the link `before` them.
@@ -95,17 +103,36 @@ class BackupLog:
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
         self._store, self._unchained = store, f"log-{cluster_id}-{bootstrap_id:x}"
-        self._chained = f"{self._unchained}.2"
+        self._chained, self._tail = f"{self._unchained}.2", f"{self._unchained}.tail"
 
-    def prefix(self, first: int, last: int, time_ns: int, *, before: str, after: str) -> str:
+    def prefix(self, first: int, last: int, time_ns: int, *, before: str, after: str, is_tail: bool = False) -> str:
         """Return the object name for a new block, without the content hash that ends the name."""
-        return f"{self._chained}/{_sharded(last)}-{first:020d}-{time_ns:020d}-{before}-{after}-"
+        folder = self._tail if is_tail else self._chained
+        return f"{folder}/{_sharded(last)}-{first:020d}-{time_ns:020d}-{before}-{after}-"
 
     def chained(self, index: int) -> Iterator[LogBlock]:
         """Yield the format 2 blocks that end at `index` or later, ordered by last entry. The store is listed lazily."""
-        for name, size in self._names(self._chained, _sharded(index), _CHAINED):
-            path = f"{self._chained}/{name[0]}"
-            yield LogBlock(int(name[2]), int(name[1]), int(name[3]), path, name[4], name[5], size)
+        return self._blocks(self._chained, index)
+
+    def tail(self, index: int) -> Iterator[LogBlock]:
+        """Yield the blocks of the tail that end at `index` or later, in the same way."""
+        return self._blocks(self._tail, index)
+
+    def _blocks(self, folder: str, index: int) -> Iterator[LogBlock]:
+        for name, size in self._names(folder, _sharded(index), _CHAINED):
+            yield LogBlock(int(name[2]), int(name[1]), int(name[3]), f"{folder}/{name[0]}", name[4], name[5], size)
+
+    def with_tail(self, blocks: list[LogBlock], index: int) -> list[LogBlock]:
+        """Return `blocks`, which `since(index)` has listed, and the later blocks that continue them without a gap.
+
+        A block beyond a gap in the tail is left out: it has overtaken a block that never arrived, so it was not
+        acknowledged.
+        """
+        end = reach_of(blocks, index)
+        tail = list(self.tail(end + 1))
+        # Expiry may have removed part of the tail since `blocks` were listed, but only if ordinary blocks replace it.
+        later = contiguous_blocks(sort_blocks([*tail, *self.chained(end + 1)]), end)
+        return sort_blocks(dict.fromkeys([*blocks, *later]))
 
     def unchained(self, index: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks that begin at `index` or later, ordered by first entry."""
@@ -184,6 +211,11 @@ def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
         if block.last > (index if longest is None else longest.last):
             longest = block
     return found if longest is None else [*found, longest]
+
+
+def reach_of(blocks: Iterable[LogBlock], index: int) -> int:
+    """Return the last entry that the blocks reach from entry `index` without a gap. They must be sorted."""
+    return max([index, *(block.last for block in contiguous_blocks(blocks, index))])
 
 
 def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[int, int]]:

@@ -4,9 +4,9 @@ The nodes do not coordinate. Each node compares the target's log with its own wh
 again whenever an entry that it has applied is overdue there. If the entry is missing, that node ships too, until
 another node does. If two nodes ship at once, they write the same entries twice, which is harmless.
 
-Shipping never delays a payment; only a lease can (failover/fence.py). If the target is slow, full or unreachable, the
-entries wait in the journal. Entries that the journal compacts in the meantime are covered by the next snapshot, which
-snapshot_shipper.py ships.
+This shipping never delays a payment; only a lease (failover/fence.py) and the synchronous mode (tail_shipper.py) can.
+If the target is slow, full or unreachable, the entries wait in the journal. Entries that the journal compacts in the
+meantime are covered by the next snapshot, which snapshot_shipper.py ships.
 """
 
 import asyncio
@@ -77,6 +77,7 @@ _STUCK_S: Final = 3.0
 _LEASE_ROUNDS: Final = 8
 _LEASE_TAKEOVERS: Final = 3
 _MARKS_MAX: Final = 128
+_WAIT_STEP_S: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +119,8 @@ class LogShipper:
         self._is_stale, self._is_standing_in = True, False
         # The entries of recent small blocks, which will be rewritten as one block.
         self._short: list[Sequence[Entry]] = []
+        # A request waits until the target has the log up to this entry.
+        self._wanted = 0
         self._progress = LogShipperProgress()
         self.verifications = VerificationMonitor(target)
         # Snapshots are shipped by separate workers, so that a long upload does not delay the log.
@@ -157,6 +160,16 @@ class LogShipper:
         """Return the log index up to which this node knows that the backup can be restored, or 0."""
         return self._covered if self._snapshot_shipper.is_proven else 0
 
+    def request_snapshot(self) -> None:
+        """Make this node ship a snapshot, even if that is not its turn."""
+        self._snapshot_shipper.request()
+
+    async def wait_covered(self, index: int) -> None:
+        """Ship the log up to the applied entry `index` without delay, and return once the target has it."""
+        self._wanted = max(self._wanted, index)
+        while self._covered < index or not self.is_confirmed:
+            await pause(_WAIT_STEP_S)
+
     def _place(self) -> int:
         """Return this node's position in the shipping order. The node at position 0 is expected to ship.
 
@@ -172,13 +185,16 @@ class LogShipper:
 
     def _is_awaited(self) -> bool:
         """Return whether to ship at once, because a successor waits for the last entries or payments wait for a
-        lease."""
+        lease or for the backup."""
         if self.problem or not self._target.is_used:
             return False
         if not self.is_confirmed:
             return self._head is None or self._head.last <= self._raft.applied_index
         has_more = self._progress.next <= self._raft.applied_index
-        return has_more and (self._target.replica.machine.epoch.successor != 0 or self._has_no_lease())
+        return has_more and (self._target.replica.machine.epoch.successor != 0 or self._is_urgent())
+
+    def _is_urgent(self) -> bool:
+        return self._covered < self._wanted or self._has_no_lease()
 
     def _has_no_lease(self) -> bool:
         is_over = self._lease_s < math.inf and self._target.lease_now_s() >= self.acknowledged_s + self._lease_s
@@ -210,12 +226,16 @@ class LogShipper:
         # A node that cannot ship snapshots moves to the end of the order, so that another node takes over.
         if place == 0 and self._snapshot_shipper.is_failing:
             place = len(self._raft.members)
-        timeout_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
+        timeout_s = 0.0 if self._is_urgent() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
         has_gap = self._covered < progress.next - 1
         if place == 0:
             must_look, self._is_standing_in = self._is_stale or has_gap, False
         else:
-            is_eager = self._is_standing_in or (self._raft.is_ready and self._lease_s < math.inf)
+            is_eager = (
+                self._is_standing_in
+                or self._covered < self._wanted
+                or (self._raft.is_ready and self._lease_s < math.inf)
+            )
             must_look = self._covered < applied and (is_eager or self._overdue_s(self._covered) > timeout_s)
         if must_look:
             if await self._look():

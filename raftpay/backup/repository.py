@@ -4,6 +4,7 @@
 | --- | --- |
 | states/ | a signed record for each state that a running node saved (catalog.py) |
 | log-CLUSTER-BOOTSTRAP_ID.2/ | committed entries, in signed and chained blocks (catalog.py) |
+| log-CLUSTER-BOOTSTRAP_ID.tail/ | the same entries in small blocks, while the backup is synchronous (catalog.py) |
 | snapshots-CLUSTER-BOOTSTRAP_ID/ | snapshots, by index |
 | key/ | the public key for which everything here is encrypted |
 | history/ | the sealed files that snapshots refer to, shared by all clusters |
@@ -147,6 +148,8 @@ class BackupRepository:
         entries: Sequence[Entry],
         samples: Sequence[DigestSample] = (),
         before: str = UNKNOWN_LINK,
+        *,
+        is_tail: bool = False,
     ) -> LogBlock:
         """Store committed entries as a new log block, and return the block.
 
@@ -155,7 +158,9 @@ class BackupRepository:
         """
         data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
         first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link_after(before, entries)
-        prefix = self.log(cluster_id, bootstrap_id).prefix(first, last, time_ns, before=before, after=after)
+        prefix = self.log(cluster_id, bootstrap_id).prefix(
+            first, last, time_ns, before=before, after=after, is_tail=is_tail
+        )
         name = self.objects.put_record(prefix, self.objects.keys.pack(data))
         return LogBlock(first, last, time_ns, name, before, after)
 
@@ -323,11 +328,12 @@ class BackupRepository:
         if not new and not is_whole:
             new = self.newest_states(cluster_id, bootstrap_id, None)
         states = sorted([*old, *new], key=lambda state: (state.index, state.taken_ns))
-        start = 0 if is_whole else max((state.start for state in states), default=0)
+        newest_start = max((state.start for state in states), default=0)
         prefix = f"{STATES}/{states_prefix(cluster_id, bootstrap_id)}"
         damage = [self.damage[name] for name in sorted(self.damage) if name.startswith(prefix)]
         whole = None if is_whole else partial(self._history, cluster_id, bootstrap_id, old, successor, is_whole=True)
-        blocks = self.log(cluster_id, bootstrap_id).since(start)
+        log = self.log(cluster_id, bootstrap_id)
+        blocks = log.with_tail(log.since(0 if is_whole else newest_start), newest_start)
         return BackupHistory(cluster_id, bootstrap_id, states, blocks, successor, damage, whole)
 
 

@@ -6,15 +6,18 @@ a run is killed, the next run removes the rest. Sealed history is never removed,
 
 from bisect import bisect_left
 from collections.abc import Collection
+from itertools import islice, takewhile
 from typing import Final
 
-from raftpay.backup.catalog import STATES, active_history, contiguous_blocks
+from raftpay.backup.catalog import PAGE_NAMES, STATES, active_history, contiguous_blocks, reach_of
 from raftpay.backup.repository import BackupHistory, BackupRepository, snapshot_index, snapshots_folder
 from raftpay.backup.stores.store import abandoned_parts
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import StorageError
 
 _DAY_NS: Final = 86_400 * 10**9
+# The tail of a synchronous backup is kept this long, because a restore that is under way may have listed it.
+_TAIL_KEPT_NS: Final = 6 * 3600 * 10**9
 
 
 def expire(
@@ -37,6 +40,28 @@ def expire(
     if not is_dry_run:
         remove(backups, parts)
     return found | dict.fromkeys(parts, 0)
+
+
+def expire_tails(
+    backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
+) -> tuple[int, int]:
+    """Remove the small blocks of synchronous backups that ordinary blocks repeat. Return their count and their size.
+
+    There may be millions, so they are removed page by page. Call this before `expire`. Raises StorageError.
+    """
+    histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
+    count = size_bytes = 0
+    for history in histories:
+        newest_ns, start = min(now_ns, active_history(histories).last_ns), max(one.start for one in history.states)
+        is_over = history.last_ns < newest_ns - keep_days * _DAY_NS
+        end = reach_of((block for block in history.blocks if not block.is_in_tail), start)
+        tail = backups.log(cluster_id, history.bootstrap_id).tail(0)
+        old = takewhile(lambda one: is_over or (one.last <= end and one.time_ns < newest_ns - _TAIL_KEPT_NS), tail)  # noqa: B023  used at once
+        while page := list(islice(old, PAGE_NAMES)):
+            count, size_bytes = count + len(page), size_bytes + sum(block.size_bytes for block in page)
+            if not is_dry_run:
+                remove(backups, [block.name for block in page])
+    return count, size_bytes
 
 
 def remove(backups: BackupRepository, names: Collection[str]) -> None:

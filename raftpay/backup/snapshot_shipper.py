@@ -15,7 +15,7 @@ from typing import Final
 from raftpay.backup.catalog import PAGE_NAMES, LogBlock, gaps, last_fork, link_at, sort_blocks
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.repository import SavedState, SnapshotObject
-from raftpay.backup.retention import expire
+from raftpay.backup.retention import expire, expire_tails
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import incomplete_files, put_files, snapshot_files, stored_pieces
 from raftpay.backup.worker import StoreWorker
@@ -117,7 +117,12 @@ class SnapshotShipper:
 
     def skipped(self, index: int) -> None:
         """Note that entries up to `index` may be missing from the backup, so that a new snapshot is shipped."""
-        self._skipped, self._state_due_s = index, 0.0
+        self._skipped = index
+        self.request()
+
+    def request(self) -> None:
+        """Ship a snapshot soon, because the backup cannot be restored without one."""
+        self._state_due_s = 0.0
         self._note_broken()
 
     def _note_broken(self) -> None:
@@ -232,8 +237,7 @@ class SnapshotShipper:
 
     def _schedule_repair(self, what: str) -> None:
         log_line(logger, logging.WARNING, "the backup has lost an object, shipping a snapshot", object=what)
-        self._state_due_s = 0.0
-        self._note_broken()
+        self.request()
 
     def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
         """Return the sizes of the stored pieces of the state's files, and the names of the objects that are missing."""
@@ -322,5 +326,6 @@ class SnapshotShipper:
             return
         # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it.
         now_ns = self._replica.ledger.time
+        await self._expiry.run(lambda: expire_tails(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
         await self._expiry.run(lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
         self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S

@@ -2,16 +2,23 @@
 
     end-CLUSTER-BOOTSTRAP_ID/heir                    the bootstrap id of the successor
     end-CLUSTER-BOOTSTRAP_ID/lease-N                 empty; the cluster's leaders have a lease of N seconds
+    end-CLUSTER-BOOTSTRAP_ID/synchronous-TERM-PLACE  empty; the backup that became synchronous in that term goes here
     trust-CLUSTER-BOOTSTRAP_ID/NUMBER-FINGERPRINT    empty; the highest number names the CAs that the cluster trusts
 
 A cluster has at most one successor, because only one writer can create the object that names it. Leaders poll the
 `end-` folder, and stop acknowledging N seconds after their last successful poll. `lease-0` means that they never stop.
 
+PLACE is a hash of the target's location, so a marker does not count in a copy of the target, which may lag. The term 0
+stands for any term. An operator writes it when the target is lost, and another one takes its place.
+
 A standby reads the trust records to tell whether the primary's clients could use it. These records are not signed,
 because they only cause a warning, and nothing is trusted because of them.
 """
 
+import hashlib
 import re
+from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
@@ -20,8 +27,36 @@ from raftpay.errors import CorruptionError, StorageError
 
 _SUCCESSOR: Final = "heir"
 _LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")
+_MARKER: Final = "synchronous-"
+ANY_TERM: Final = 0
 # The monotonic clocks of two machines are assumed to differ in speed by at most this factor.
 CLOCK_RATE_MAX: Final = 1.05
+
+
+@dataclass(frozen=True, slots=True)
+class Promises:
+    """Holds what a cluster's leaders have recorded in the target about when they acknowledge."""
+
+    leases_s: list[float]
+    markers: list[str]
+
+    def is_synchronous(self, term: int, place: str) -> bool:
+        """Return whether this is the target of the synchronous backup that began in this term. 0 gives False."""
+        return term > 0 and any(_marker(one, place) in self.markers for one in (term, ANY_TERM))
+
+
+def place_of(store: ObjectStore, url: str) -> str:
+    """Return a name for the location of a store, which is the same on every machine. Raises StorageError."""
+    return hashlib.sha256((store.identity() or url.rstrip("/")).encode()).hexdigest()[:16]
+
+
+def _marker(term: int, place: str) -> str:
+    return f"{_MARKER}{term}-{place}"
+
+
+def _promises_in(names: Collection[str]) -> Promises:
+    leases_s = [float(found[1]) for found in map(_LEASE.fullmatch, names) if found]
+    return Promises(leases_s, [name for name in names if name.startswith(_MARKER)])
 
 
 class SuccessorRecord:
@@ -66,7 +101,26 @@ class SuccessorRecord:
     def leases_s(self) -> list[float]:
         """Return the lease lengths that the cluster's leaders have recorded. The list is empty if no leader has
         polled."""
-        return [float(found[1]) for found in map(_LEASE.fullmatch, self._store.list(self._folder)) if found]
+        return self.promises().leases_s
+
+    def promises(self) -> Promises:
+        return _promises_in(self._store.list(self._folder))
+
+    def mark_synchronous(self, term: int, place: str) -> None:
+        self._store.put_new(f"{self._folder}/{_marker(term, place)}", b"")
+
+    def may_release(self, term: int, place: str) -> bool:
+        """Return whether every successor will find what a synchronous backup has stored here so far.
+
+        As in `watch`, that needs positive evidence: one listing that has the mode's marker, and no successor.
+        """
+        names = self._store.list(self._folder)
+        if _SUCCESSOR not in names and not _promises_in(names).is_synchronous(term, place):
+            raise StorageError(
+                f"this is not the target in which the backup became synchronous: {self._folder} lacks its marker. "
+                "Correct [backup] in this node's file. If that target is lost, see `raftpay backup synchronous --help`"
+            )
+        return _SUCCESSOR not in names
 
 
 def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int) -> list[int]:

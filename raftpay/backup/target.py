@@ -1,14 +1,14 @@
 """Gives a running node access to its backup target. The log shipper, the snapshot shipper and the fence share it."""
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from raftpay.backup.catalog import BackupLog, LogBlock, link_at
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
-from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
+from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord, place_of
 from raftpay.backup.worker import StoreWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
@@ -25,8 +25,8 @@ READ_BYTES_MAX: Final = 1 << 20
 class BackupTarget:
     """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    Only `is_used`, `put` and `lease_now_s` may be used on the event loop. The other methods block on the store, and
-    raise the same errors as `open_backups`.
+    Only `is_used`, `put`, `block_writer` and `lease_now_s` may be used on the event loop. The other methods block on
+    the store, and raise the same errors as `open_backups`.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
@@ -76,13 +76,21 @@ class BackupTarget:
     def succession(self) -> SuccessorRecord:
         return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
+    def place(self) -> str:
+        return place_of(self.open().store, self.config.target)
+
     async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
         """Ship journal entries to the target as one log block. Raises StorageError."""
+        return await worker.run(self.block_writer(entries))
+
+    def block_writer(self, entries: Sequence[Entry], *, is_tail: bool = False) -> Callable[[], LogBlock]:
+        """Return a function for a worker's thread that stores journal entries as one block. Raises StorageError."""
         first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
-        samples = [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
+        # The entries of the tail are not applied yet, so there are no digests for them.
+        samples = [] if is_tail else [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)
-        return await worker.run(
-            lambda: self.open_to_write().put_entries(self.cluster_id, bootstrap_id, entries, samples, before)
+        return lambda: self.open_to_write().put_entries(
+            self.cluster_id, bootstrap_id, entries, samples, before, is_tail=is_tail
         )
 
     def _accept(self, backups: BackupRepository, identity: str) -> None:

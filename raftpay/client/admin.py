@@ -141,6 +141,13 @@ class AdminMethods(ClientCore):
         """Let all gateways accept writes again after a loss of data, as `raftpay admit` does. Safe to repeat."""
         await self._ask(Operations.admit_writes, Request(), deadline_s=deadline_s)
 
+    async def end_synchronous_backup(self, *, deadline_s: float | None = None) -> None:
+        """Make the backup asynchronous, so that a failover may lose payments again. Safe to repeat.
+
+        Raises Rejected while the leader's cluster file has `synchronous = true`.
+        """
+        await self._ask(Operations.end_synchronous_backup, Request(), deadline_s=deadline_s)
+
     async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
         """Return the access list, in the order in which names were added."""
         return await self._ask(Operations.list_access, ReadRequest(), **how)

@@ -164,14 +164,21 @@ class Client:
         )
 
     def create_transfers(
-        self, transfers: Sequence[Transfer], *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transfers: Sequence[Transfer],
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> Outcomes[CreateTransferResult]:
         """Make transfers, and return one Outcome for each, in order. Sending the same transfers again gives
         `exists`."""
         return self._create(
             self._client.transfer_creation,
             transfers,
-            lambda client: client.create_transfers(transfers, deadline_s=deadline_s, sent_before=sent_before),
+            lambda client: client.create_transfers(
+                transfers, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            ),
             deadline_s,
             sent_before=sent_before,
         )
@@ -183,10 +190,17 @@ class Client:
         return self.create_accounts([account], deadline_s=deadline_s, sent_before=sent_before)[0]
 
     def create_transfer(
-        self, transfer: Transfer, *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transfer: Transfer,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> Outcome[CreateTransferResult]:
         """Make one transfer. Concurrent calls from many threads share requests."""
-        return self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before)[0]
+        return self.create_transfers(
+            [transfer], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )[0]
 
     hold = _transferring(AsyncClient.hold)
     capture = _transferring(AsyncClient.capture)
@@ -204,22 +218,36 @@ class Client:
         return self.create_transfer(request, deadline_s=deadline_s, sent_before=sent_before)
 
     def create_transactions(
-        self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transactions: Sequence[Transaction],
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> TransactionOutcomes:
         """Make transactions, in order. In each transaction, either all legs take effect or none does."""
         return self._create(
             self._client.transaction_creation,
             transactions,
-            lambda client: client.create_transactions(transactions, deadline_s=deadline_s, sent_before=sent_before),
+            lambda client: client.create_transactions(
+                transactions, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            ),
             deadline_s,
             sent_before=sent_before,
         )
 
     def create_transaction(
-        self, transaction: Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transaction: Transaction,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> TransactionOutcome:
         """Make one transaction. Concurrent calls share requests."""
-        return self.create_transactions([transaction], deadline_s=deadline_s, sent_before=sent_before)[0]
+        return self.create_transactions(
+            [transaction], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )[0]
 
     def reverse_transaction(
         self,
@@ -321,6 +349,8 @@ class Client:
     replay = _blocking(AsyncClient.replay)
     arm_standby = _blocking(AsyncClient.arm_standby)
     admit_writes = _blocking(AsyncClient.admit_writes)
+    end_synchronous_backup = _blocking(AsyncClient.end_synchronous_backup)
+    wait_for_backup = _blocking(AsyncClient.wait_for_backup)
     list_access = _blocking(AsyncClient.list_access)
     add_access = _blocking(AsyncClient.add_access)
     remove_access = _blocking(AsyncClient.remove_access)

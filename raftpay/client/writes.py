@@ -1,19 +1,21 @@
 """The methods of AsyncClient that write to the ledger: accounts, transfers, transactions and currency units."""
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from datetime import date
 from functools import partial
-from typing import Unpack, cast
+from typing import Final, Unpack, cast
 
 from raftpay import protocol as rows
 from raftpay.client.arguments import (
+    Event,
     invalid,
 )
 from raftpay.client.core import ClientCore
-from raftpay.client.creation import check_known
-from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes
+from raftpay.client.creation import EventCreation, check_known
+from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
-from raftpay.errors import Rejected
+from raftpay.errors import ClientError, OutcomeUnknown, Rejected
 from raftpay.ledger import (
     Account,
     CreateAccountResult,
@@ -27,6 +29,9 @@ from raftpay.ledger.results import SettingResult
 from raftpay.ledger.row import FORCED, POST, VOID
 from raftpay.ledger.types import TransferDetails
 from raftpay.protocol import Operations
+
+# A deadline must be above zero, even if the write has used all of it.
+_WAIT_S_MIN: Final = 0.001
 
 
 class WriteMethods(ClientCore):
@@ -42,7 +47,12 @@ class WriteMethods(ClientCore):
         return await self.account_creation.create(accounts, deadline_s, sent_before=sent_before)
 
     async def create_transfers(
-        self, transfers: Sequence[Transfer], *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transfers: Sequence[Transfer],
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> Outcomes[CreateTransferResult]:
         """Make transfers, and return one Outcome for each, in order. Sending the same transfers again gives `exists`.
 
@@ -53,8 +63,15 @@ class WriteMethods(ClientCore):
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
             is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected, and its `rejection`
             tells the two apart.
+        wait_for_backup: pass True to return only when the results are in the backup target too, so that no failover
+            can lose them. The deadline includes that wait. See the method `wait_for_backup`.
         """
-        return await self.transfer_creation.create(transfers, deadline_s, sent_before=sent_before)
+        create = (
+            partial(self._create_backed_up, self.transfer_creation)
+            if wait_for_backup
+            else self.transfer_creation.create
+        )
+        return await create(transfers, deadline_s, sent_before=sent_before)
 
     async def create_account(
         self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
@@ -63,10 +80,19 @@ class WriteMethods(ClientCore):
         return (await self.create_accounts([account], deadline_s=deadline_s, sent_before=sent_before))[0]
 
     async def create_transfer(
-        self, transfer: Transfer, *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transfer: Transfer,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> Outcome[CreateTransferResult]:
         """Make one transfer. Concurrent calls from many tasks share requests."""
-        return (await self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before))[0]
+        return (
+            await self.create_transfers(
+                [transfer], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+        )[0]
 
     async def hold(
         self,
@@ -137,20 +163,68 @@ class WriteMethods(ClientCore):
         return await self.create_transfer(request, deadline_s=deadline_s, sent_before=sent_before)
 
     async def create_transactions(
-        self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transactions: Sequence[Transaction],
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> TransactionOutcomes:
         """Make transactions, in order. In each, either all legs take effect or none does. A retry gets the same answer.
 
-        sent_before: as for create_transfers.
+        sent_before, wait_for_backup: as for create_transfers.
         """
         creation = self.transaction_creation
-        return cast(TransactionOutcomes, await creation.create(transactions, deadline_s, sent_before=sent_before))
+        create = partial(self._create_backed_up, creation) if wait_for_backup else creation.create
+        return cast(TransactionOutcomes, await create(transactions, deadline_s, sent_before=sent_before))
 
     async def create_transaction(
-        self, transaction: Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        transaction: Transaction,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> TransactionOutcome:
         """Make one transaction. Concurrent calls share requests."""
-        return (await self.create_transactions([transaction], deadline_s=deadline_s, sent_before=sent_before))[0]
+        return (
+            await self.create_transactions(
+                [transaction], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+        )[0]
+
+    async def wait_for_backup(self, *, deadline_s: float | None = None) -> None:
+        """Return once every write that was acknowledged to this client is in the backup target.
+
+        Any failure raises OutcomeUnknown, because those writes are in the ledger, but a failover may still lose them.
+        With a synchronous backup there is nothing to wait for.
+        """
+        try:
+            await self._ask(Operations.wait_for_backup, rows.Request(), deadline_s=deadline_s)
+        except ClientError as error:
+            cause = error.__cause__ if isinstance(error.__cause__, Rejected) else error
+            raise OutcomeUnknown(
+                f"the ledger has answered, but the answer is not known to be in the backup: {cause.args[0]}",
+                "Send the same request again",
+            ) from cause
+
+    async def _create_backed_up(
+        self,
+        creation: EventCreation[Event, ResultKind],
+        events: Sequence[Event],
+        deadline_s: float | None,
+        *,
+        sent_before: bool,
+    ) -> Outcomes[ResultKind]:
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        outcomes = await creation.create(events, deadline_s, sent_before=sent_before)
+        try:
+            await self.wait_for_backup(deadline_s=max(_WAIT_S_MIN, began_s + self._deadline(deadline_s) - now_s()))
+        except BaseException:
+            creation.mark_in_doubt(events)
+            raise
+        return outcomes
 
     async def reverse_transaction(
         self,

@@ -54,7 +54,7 @@ from raftpay.failover.standby import SilenceTimer, StandbyFollower
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.protocol import ArmStandby
-from raftpay.protocol.recovery import ArmingInfo
+from raftpay.protocol.recovery import SILENCE_S_MIN, ArmingInfo
 from raftpay.protocol.relays import Nanoseconds
 from raftpay.replica.automatic_steps import pause_of
 from raftpay.replica.replica import Replica
@@ -189,11 +189,13 @@ _SMALL_PROBE_BYTES: Final = 32
 # in a versioned bucket.
 _BUSY_PROBE_INTERVAL_S: Final = 60.0
 # The first large test write comes after this fraction of the silence period. Even for the shortest period, that is
-# longer than the ten seconds between the log entries of an idle cluster.
+# longer than the time between the log entries of an idle cluster.
 _LARGE_PROBE_SHARE: Final = 0.6
 # A standby that has not promoted itself after this many silence periods reports that it is held back, even if the
 # target happens to work at that moment.
 _OVERDUE_SILENCES: Final = 3
+
+OpenLedger = Callable[[str, bool, bool], None]
 
 
 class AutoPromoter:
@@ -221,10 +223,11 @@ class AutoPromoter:
         self._had_space, self._space_problem = False, ""
         self._worker = StoreWorker(replica, environment.threads)
 
-    def start(self, open_ledger: Callable[[str, bool], None]) -> None:
+    def start(self, open_ledger: OpenLedger) -> None:
         """Start watching the primary.
 
-        `open_ledger` proposes opening this ledger. Its arguments are the evidence, and whether to admit writes.
+        `open_ledger` proposes opening this ledger. Its arguments are the evidence, whether to admit writes, and whether
+        nothing was lost.
         """
         one_round = partial(self._round, open_ledger)
         self._worker.begin(self._worker.repeat("the standby could not promote itself", one_round, self._rest))
@@ -260,7 +263,7 @@ class AutoPromoter:
         own, origin = self._raft.bootstrap_id, self._replica.machine.epoch.origin_id
         wanted = ArmingState()
         if asked.silence_s is not None:
-            await self._check_may_arm()
+            await self._check_may_arm(asked.silence_s)
             wanted = ArmingState(standby=own, origin=origin, silence_s=asked.silence_s, admits=asked.admits, by=by)
 
         def changed(old: ArmingState) -> ArmingState:
@@ -275,7 +278,12 @@ class AutoPromoter:
             raise Rejected(f"it is too late: {before.decision}")
         self._arming, self._term = replace(wanted, paused_until_ns=before.paused_until_ns), 0
 
-    async def _check_may_arm(self) -> None:
+    async def _check_may_arm(self, silence_s: float) -> None:
+        if silence_s < SILENCE_S_MIN and not self._replica.machine.origin_synchronous_term:
+            raise Rejected(
+                f"silence_s: found {silence_s:g}, expected at least {SILENCE_S_MIN:g}, because the first cluster's "
+                "backup is not synchronous"
+            )
         if self._raft.command_version < SETTINGS_VERSION:
             raise Rejected(f"all nodes of this standby need command version {SETTINGS_VERSION}: finish its upgrade")
         try:
@@ -351,7 +359,8 @@ class AutoPromoter:
         return ""
 
     def _silence_s(self) -> float:
-        return max(self._arming.silence_s, _LEASES * max(self._leases_s, default=0.0))
+        shortest_s = 0.0 if self._replica.machine.origin_synchronous_term else SILENCE_S_MIN
+        return max(self._arming.silence_s, shortest_s, _LEASES * max(self._leases_s, default=0.0))
 
     def _silent_s(self) -> float:
         return min(self._following.silence.length_s, self._writing.length_s)
@@ -366,7 +375,7 @@ class AutoPromoter:
     def _is_due(self) -> bool:
         return self._raft.is_ready and self._following.info is not None
 
-    async def _round(self, open_ledger: Callable[[str, bool], None]) -> None:
+    async def _round(self, open_ledger: OpenLedger) -> None:
         if not self._is_due():
             self._writing.end()
             self._silent_since_s = math.inf
@@ -442,15 +451,15 @@ class AutoPromoter:
             log_line(logger, logging.WARNING, "the standby promotes itself", evidence=evidence)
             self._arming = decided
 
-    async def _finish(self, open_ledger: Callable[[str, bool], None]) -> None:
+    async def _finish(self, open_ledger: OpenLedger) -> None:
         try:
-            await self._following.take_over(accepts_loss=True)
+            is_complete = await self._following.take_over(accepts_loss=True)
         except (NotCommitted, OutcomeUnknown, Rejected) as error:
             self._waits_for = str(error)
             return
         self._waits_for = await self._late_leader()
         if not self._waits_for:
-            open_ledger(self._arming.evidence, self._arming.admits)
+            open_ledger(self._arming.evidence, self._arming.admits, is_complete)
 
     async def _late_leader(self) -> str:
         """Return why the ledger must stay closed if a primary leader without a lease has appeared, or "".

@@ -93,6 +93,19 @@ class Fence:
         left_s = self._lease_end_s(self._lease_s) - self._lease_now_s() if self.may_acknowledge() else 0.0
         return ClusterLease(self._lease_s, left_s)
 
+    async def wait_until_backed_up(self, index: int) -> None:
+        """Return once every successor will find the log up to the applied entry `index`. Raises StorageError."""
+        target = self._target
+
+        def look() -> None:
+            if not target.open().newest_states(target.cluster_id, self._raft.bootstrap_id, 1):
+                raise StorageError("the backup has no snapshot yet, so it cannot be restored")
+            if target.succession().watch(self._lease_s or 0.0):
+                raise StorageError("another cluster has taken over this ledger")
+
+        await self._shipping.wait_covered(index)
+        await self._worker.run(look)
+
     def _lease_end_s(self, lease_s: float) -> float:
         return min(self._looked_s, self._shipping.acknowledged_s) + lease_s
 
@@ -139,8 +152,12 @@ class Fence:
         return self._raft.role == "leader" and self._machine.epoch.is_open
 
     def _is_due(self) -> bool:
-        """Return whether to poll the target. A follower polls once, so that it can lead later if the target is down."""
-        return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not self.has_looked)
+        """Return whether to poll the target. A follower polls once, so that it can lead later if the target is down.
+
+        It also polls while an entry is held back, because a synchronous ledger never applies its closing entry.
+        """
+        is_due = self._leads() or not self.has_looked or self._raft.gate.is_holding
+        return self._target.is_used and self._machine.epoch.is_open and is_due
 
     def _is_awaited(self) -> bool:
         # After a suspend or a jump of the wall clock, poll at once, so that payments do not wait for the next interval.

@@ -22,7 +22,7 @@ from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
 from raftpay.storage.journal_format import cluster_hash
-from raftpay.storage.marker_files import save_origin_nodes, save_recovered, save_restore_point
+from raftpay.storage.marker_files import save_origin_nodes, save_recovered, save_restore_point, save_synchronous_origin
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 
 
@@ -168,6 +168,8 @@ def fill_disks(
     snapshot = _write_snapshot(state, members)
     for name, disk in disks.items():
         _fill(disk, members[name], new_id, state, snapshot)
+        if machine.origin_synchronous_term and state.committed_end is None:
+            save_synchronous_origin(disk)
 
 
 def note_origin(disk: Disk, state: RebuiltLedger) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 from raftpay.backup.catalog import PAGE_NAMES, UNKNOWN_LINK, LogBlock, contiguous_blocks, link_after, links_agree
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import BackupRepository, DigestSample, open_backups
-from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord, successor_chain
+from raftpay.backup.takeover_records import Promises, SuccessorRecord, TrustRecord, place_of, successor_chain
 from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.config import StandbyConfig
 from raftpay.errors import (
@@ -140,6 +140,8 @@ class StandbyFollower:
         self._link = 0, UNKNOWN_LINK
         # The time since which this node has known that its cluster is the primary's successor, or None.
         self._claimed_s: float | None = None
+        # What the primary had promised in the target when the claim was last checked, and the name of that place.
+        self._promises, self._place = Promises([], []), ""
         self._backups: BackupRepository | None = None
         self._worker = StoreWorker(replica, environment.threads)
         self._surveying = StoreWorker(replica, environment.threads)
@@ -200,16 +202,18 @@ class StandbyFollower:
         await self._worker.stop()
         await self._surveying.stop()
 
-    async def take_over(self, *, accepts_loss: bool) -> None:
+    async def take_over(self, *, accepts_loss: bool) -> bool:
         """Record this cluster as the primary's successor, which makes the primary close its ledger.
 
         Returns once this ledger may be opened: it has all of the primary's entries or, with `accepts_loss`, all that
-        were backed up. Raises NotCommitted if nothing was changed, and Rejected if the primary has another successor.
-        Raises OutcomeUnknown while the takeover is in progress; call again then.
+        were backed up. The result says whether it is known to have everything that the primary has applied.
+
+        Raises NotCommitted if nothing was changed, and Rejected if the primary has another successor. Raises
+        OutcomeUnknown while the takeover is in progress; call again then.
         """
         epoch, own = self._replica.machine.epoch, self._replica.raft.bootstrap_id
         if self._has_taken_over():
-            return
+            return False
         has_all = epoch.origin is not None and epoch.origin.successor == own
         if self._has_stopped and not has_all:
             raise Rejected(f"this standby has stopped following: {self._problem}")
@@ -218,27 +222,36 @@ class StandbyFollower:
         objection = self._objection(accepts_loss=accepts_loss)
         claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
         try:
-            successor, lease_s = await self._worker.run(claim)
+            successor, lease_s, self._promises, self._place = await self._worker.run(claim)
         except StorageError as error:
             if has_all:
-                return
+                return True
             raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
         if successor not in (0, own):
             raise Rejected(
                 f"{replaced_message(successor)}. If it never opened its ledger, {_restore_advice(successor)}"
             )
         if has_all:
-            return
+            return True
         if not successor:
             raise NotCommitted(objection)
         if self._claimed_s is None:
             self._claimed_s = self._now_s()
         # The wait for the primary's lease must never be too short, so it uses the monotonic clock and not the lease
         # clock. An event loop reads that clock once per iteration, so the wait may seem to begin a moment early.
+        # A synchronous primary acknowledges no write after the claim, but it answers reads until its lease ends.
+        if self._is_primary_synchronous() and self._complete_s > self._claimed_s + lease_s:
+            return True
         if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
-            return
+            return False
         why = self._problem or "its last entries have not arrived yet"
+        if self._replica.machine.origin_synchronous_term and not self._is_primary_synchronous():
+            why += ". Its backup was synchronous in another target than this one, so a promotion needs --accept-loss"
         raise OutcomeUnknown(f"the other cluster was told to close its ledger, and {why}")
+
+    def _is_primary_synchronous(self) -> bool:
+        """Return whether the primary can apply the entry after the last one here only once it is in this target."""
+        return self._promises.is_synchronous(self._replica.machine.origin_synchronous_term, self._place)
 
     def _objection(self, *, accepts_loss: bool) -> str:
         """Return why this standby must not take over now, or "" if it may."""
@@ -247,7 +260,7 @@ class StandbyFollower:
             return f"this standby could close the other cluster's ledger, but not open its own: {self._problem}"
         if not self._complete_s:
             return "this standby has only just begun to follow"
-        if accepts_loss or age_s <= _AGE_S_MAX:
+        if accepts_loss or age_s <= _AGE_S_MAX or self._replica.machine.origin_synchronous_term:
             return ""
         return f"this standby is {age_s:.0f} s behind, too far to take over without a long pause"
 
@@ -259,13 +272,18 @@ class StandbyFollower:
             self._backups = open_backups(self._config.source, self._config.key, self._environment)
         return self._backups
 
-    def _claim(self, bootstrap_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
-        """Claim the succession if `is_ready`. Returns the primary's latest successor (or 0) and its longest lease."""
+    def _claim(self, bootstrap_id: int, own: int, *, is_ready: bool) -> tuple[int, float, Promises, str]:
+        """Claim the succession if `is_ready`.
+
+        Returns the primary's latest successor (or 0), its longest lease, its promises, and the target's place.
+        """
         backups = self._open()
         if is_ready and self._claimed_s is None:
             SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).claim(own)
         _, *successors = successor_chain(backups.store, self._cluster_id, bootstrap_id)
-        return successors[-1] if successors else 0, longest_lease_s(backups, self._cluster_id, bootstrap_id)
+        promises = SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).promises()
+        lease_s = longest_lease_s(backups, self._cluster_id, bootstrap_id, promises)
+        return successors[-1] if successors else 0, lease_s, promises, place_of(backups.store, self._config.source)
 
     async def _run(self) -> None:
         try:
@@ -364,6 +382,11 @@ class StandbyFollower:
         blocks = log.since(epoch.index, PAGE_NAMES, is_chained=is_chained)
         if len(blocks) >= PAGE_NAMES and not contiguous_blocks(blocks, epoch.index):
             blocks = log.since(epoch.index)
+        # The tail matters only to a successor. The entry that begins the mode may itself be in the tail alone.
+        is_claimed = self._claimed_s is not None
+        has_tail = is_claimed and bool(self._promises.markers or self._replica.machine.origin_synchronous_term)
+        if has_tail and len(blocks) < PAGE_NAMES:
+            blocks = log.with_tail(blocks, epoch.index)
         whole = [block for block in blocks if block.name not in self._damaged]
         if found := contiguous_blocks(whole, epoch.index) or contiguous_blocks(blocks, epoch.index):
             return found, len(blocks) < PAGE_NAMES and found[-1].last >= max(block.last for block in blocks)

@@ -12,27 +12,26 @@ from typing import Final
 
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.threads import parallel_map
-from raftpay.backup.takeover_records import CLOCK_RATE_MAX, SuccessorRecord, successor_chain
+from raftpay.backup.takeover_records import CLOCK_RATE_MAX, Promises, SuccessorRecord, successor_chain
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.protocol import Predecessor
-from raftpay.storage.marker_files import read_origin_nodes
+from raftpay.storage.marker_files import has_synchronous_origin, read_origin_nodes
 
 # The old cluster must have backed up nothing for this long. Even an idle cluster logs an entry every ten seconds.
 _SILENCE_S: Final = 30.0
 _TEST_ADVICE: Final = "If this is a test, stop these nodes and use `raftpay restore --copy`"
 
 
-def longest_lease_s(backups: BackupRepository, cluster_id: str, bootstrap_id: int) -> float:
+def longest_lease_s(backups: BackupRepository, cluster_id: str, bootstrap_id: int, promises: Promises) -> float:
     """Return how long a cluster's leaders may keep acknowledging without polling the target, or 0 without a lease.
 
     The result allows for clock drift. The saved states are read too, in case the target has lost the lease record.
     Raises StorageError.
     """
-    promised = SuccessorRecord(backups.store, cluster_id, bootstrap_id).leases_s()
     states = backups.newest_states(cluster_id, bootstrap_id)
-    return CLOCK_RATE_MAX * max([0.0, *promised, *(state.lease_s for state in states)])
+    return CLOCK_RATE_MAX * max([0.0, *promises.leases_s, *(state.lease_s for state in states)])
 
 
 class Takeover:
@@ -54,8 +53,10 @@ class Takeover:
         """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the target is away."""
         return (await self._survey())[1]
 
-    async def claim_ledger(self, replaces: int | None) -> None:
+    async def claim_ledger(self, replaces: int | None) -> bool:
         """Record this cluster as the old cluster's successor, and return once this ledger may be opened.
+
+        The result says whether this ledger is known to have everything that the old cluster has applied.
 
         `replaces` is the bootstrap id that the operator has named, if any. Raises NotCommitted if the old cluster has
         backed up recently, or the target does not answer. Raises Rejected if the old cluster may be alive, or another
@@ -77,6 +78,23 @@ class Takeover:
                 f"the other cluster was told to close its ledger. If it is cut off, it may take payments for another "
                 f"{left_s:.0f} s (lease_s): run `raftpay open` again then"
             )
+        if line[1] != own or not has_synchronous_origin(self._target.replica.disk):
+            return False
+        try:
+            return await self._worker.run(self._has_whole_log)
+        except StorageError as error:
+            raise OutcomeUnknown(f"the other cluster was told to close its ledger: {error}") from error
+
+    def _has_whole_log(self) -> bool:
+        """Return whether the origin's backup was synchronous in this target, and ends where this ledger does."""
+        backups, cluster_id, epoch = self._target.open(), self._target.cluster_id, self._machine.epoch
+        promises = SuccessorRecord(backups.store, cluster_id, epoch.origin_id).promises()
+        if not promises.is_synchronous(self._machine.origin_synchronous_term, self._target.place()):
+            return False
+        log = backups.log(cluster_id, epoch.origin_id)
+        blocks = log.with_tail(log.since(epoch.index), epoch.index)
+        states = backups.newest_states(cluster_id, epoch.origin_id, 1)
+        return max([epoch.index, *(one.last for one in blocks), *(one.index for one in states)]) == epoch.index
 
     async def _survey(self) -> tuple[list[int], Predecessor]:
         try:
@@ -151,7 +169,11 @@ class Takeover:
         backups, cluster_id = self._target.open(), self._target.cluster_id
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
-        return line, max(longest_lease_s(backups, cluster_id, other) for other in line if other != own)
+        return line, max(
+            longest_lease_s(backups, cluster_id, other, SuccessorRecord(backups.store, cluster_id, other).promises())
+            for other in line
+            if other != own
+        )
 
 
 def replaced_message(bootstrap_id: int) -> str:

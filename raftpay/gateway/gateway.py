@@ -201,7 +201,10 @@ class Gateway:
             if lineage is None:
                 reply = await route.handler(call, **given)
             else:
-                reply = await self._write(call, partial(route.handler, call, **given), token, lineage)
+                handle: Callable[[], Awaitable[object]] = partial(route.handler, call, **given)
+                if request_parser.waits_for_backup(request):
+                    handle = partial(_with_backup, call, handle)
+                reply = await self._write(call, handle, token, lineage)
             if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
                 return reply
             reply = reply if isinstance(reply, bytes) else _encode(reply)
@@ -297,6 +300,13 @@ class Gateway:
         if lineage is not None and BooksRestored in (type(error), type(error.__cause__)):
             found.problem.detail = restored_problem(lineage).problem.detail
         return found
+
+
+async def _with_backup(call: ApiCall, handle: Callable[[], Awaitable[object]]) -> object:
+    """Run a write, and wait until it is in the backup. Both use one client, so a loss between them is noticed."""
+    reply = await handle()
+    await call.client.wait_for_backup()
+    return reply
 
 
 async def _send_long(call: ApiCall, route: Route, body: bytes) -> web.StreamResponse:

@@ -10,7 +10,7 @@ import msgspec
 import raftpay
 from raftpay.gateway.fields import Id, ShownId
 from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
-from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, Route
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, WAIT, Route
 from raftpay.webhooks import WebhookBody
 
 Json = dict[str, Any]
@@ -33,6 +33,12 @@ _LINEAGE: Final = {
     "description": "The value in the reply to an earlier write. If the ledger has since been restored with a loss of "
     "payments, the write is refused as `restored`.",
     "schema": {"type": "string", "pattern": "^[0-9]{1,20}$"},
+}
+_WAIT: Final = {
+    "name": WAIT,
+    "in": "header",
+    "description": "With `backup`, a write that succeeds is answered only when it is in the backup target too.",
+    "schema": {"type": "string", "enum": ["backup"]},
 }
 _KEY: Final = "The id of what is created, such as a UUID. Send the same one with every retry."
 _LEDGER_CODES: Final = {409: "a refusal that spends the id", 422: "a refusal of what can never succeed"}
@@ -149,7 +155,7 @@ def _parameters(route: Route, id_schema: Json, components: dict[str, Json]) -> l
             {"name": IDEMPOTENCY_KEY, "in": "header", "required": True, "description": _KEY, "schema": id_schema}
         )
     if route.method != "GET":
-        parameters.append(_LINEAGE)
+        parameters += [_LINEAGE, _WAIT]
     if "query" in route.types:
         for name, schema in components[route.types["query"].__name__]["properties"].items():
             parameters.append(

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from raftpay.gateway.fields import OWN_IDS
 from raftpay.gateway.problems import ProblemError, problem
-from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, Route
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, WAIT, Route
 from raftpay.ledger.types import ID_LENGTH_MAX
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
@@ -67,6 +67,13 @@ def lineage_of(request: web.BaseRequest, default: int) -> int:
     if not re.fullmatch("[0-9]{1,20}", given):
         raise problem("malformed", f"{LINEAGE}: found {given[:40]!r}, expected the value of a reply", field=LINEAGE)
     return min(int(given), 2**64 - 1)
+
+
+def waits_for_backup(request: web.BaseRequest) -> bool:
+    given = request.headers.get(WAIT)
+    if given not in (None, "backup"):
+        raise problem("malformed", f"{WAIT}: found {str(given)[:40]!r}, expected backup", field=WAIT)
+    return given is not None
 
 
 def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:

@@ -30,6 +30,7 @@ from raftpay.wire.fair_share import FairShare
 JSON: Final = "application/json"
 XML: Final = "application/xml"
 LINEAGE: Final = "Raftpay-Lineage"
+WAIT: Final = "Raftpay-Wait"
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REPLAYED: Final = "Idempotent-Replayed"
 # Every reply carries these headers.

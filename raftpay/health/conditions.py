@@ -100,7 +100,8 @@ CONDITIONS: Final = {
         "{node} takes no payments",
         Alert("RefusesPayments", "30s", "raftpay_is_refusing == 1"),
         "Remove the cause that it reports; the runbook has a line for each. Keep every data directory.",
-        when="It leads, but disks are full, its lease has ended, or the clocks disagree.",
+        when="It leads, but disks are full, its lease has ended, a synchronous backup waits for its target, or the "
+        "clocks disagree.",
         effect=STOPPED,
         exit_code=3,
         is_critical=True,
@@ -175,6 +176,15 @@ CONDITIONS: Final = {
         cause=Cause.BACKUP_STALLED,
         exit_code=1,
         is_critical=True,
+    ),
+    "backup_not_synchronous": HealthCondition(
+        "the backup is not synchronous yet",
+        Alert("BackupNotSynchronous", "5m"),
+        "Upgrade all nodes, and finish a held upgrade with `raftpay upgrade finish`. The mode then begins by itself.",
+        when="The leader's file has `synchronous = true`, but a member runs release 0.4.0 or holds the upgrade.",
+        effect="Payments go on, and a disaster now would lose the last ones.",
+        is_critical=True,
+        check=status_checks.backup_not_synchronous,
     ),
     "node_down": HealthCondition(
         "{node} is down",

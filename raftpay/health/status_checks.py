@@ -65,6 +65,11 @@ def cannot_back_up(status: NodeStatus) -> str:
     return f"It says: {status.shipping.failure}" if status.shipping and status.shipping.failure else ""
 
 
+def backup_not_synchronous(status: NodeStatus) -> str:
+    is_waiting = status.leads and status.synchronous_waits_for_upgrade
+    return f"The cluster still has command version {status.command_version}" if is_waiting else ""
+
+
 def _following(status: NodeStatus) -> FollowingInfo:
     return status.following if status.leads and status.following else FollowingInfo("", 0, 0, "")
 

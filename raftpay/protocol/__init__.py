@@ -299,6 +299,14 @@ class Operations:
         look_at=None,
     )
     admit_writes = Write(Request, WriteReply, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
+    end_synchronous_backup = Write(Request, WriteReply, Role.ADMIN, "Makes the backup asynchronous.", look_at=None)
+    wait_for_backup = Write(
+        Request,
+        int,
+        Role.READER,
+        "Replies with a log index once all writes that were acknowledged before are in the backup target.",
+        look_at=None,
+    )
     pause_automation = Write(
         Pause, WriteReply, Role.ADMIN, "Holds back automatic steps for a time, for maintenance.", look_at="the status"
     )

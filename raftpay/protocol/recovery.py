@@ -7,6 +7,8 @@ from msgspec import Struct
 # These bound how long the primary must be silent before a standby promotes itself. The minimum allows for an idle
 # cluster, which logs only every ten seconds and may change its leader meanwhile.
 SILENCE_S_MIN: Final = 20.0
+# With a synchronous backup an idle cluster logs every two seconds, and a needless promotion loses nothing.
+SYNCHRONOUS_SILENCE_S_MIN: Final = 6.0
 SILENCE_S_DEFAULT: Final = 60.0
 SILENCE_S_MAX: Final = 86_400.0
 

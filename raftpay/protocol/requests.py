@@ -26,7 +26,7 @@ from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, Name, SumProgre
 from raftpay.ledger.types import ExtraRight, Right, Step, Unsigned
 from raftpay.protocol.recovery import (
     SILENCE_S_MAX,
-    SILENCE_S_MIN,
+    SYNCHRONOUS_SILENCE_S_MIN,
 )
 from raftpay.protocol.relays import Nanoseconds, RelayAction, RelayReport, Word
 
@@ -253,7 +253,7 @@ class TakeOver(Request, frozen=True):
 class ArmStandby(Request, frozen=True):
     """Allows a standby to promote itself once the primary has been silent for `silence_s`. None disarms it."""
 
-    silence_s: Annotated[float, Meta(ge=SILENCE_S_MIN, le=SILENCE_S_MAX)] | None
+    silence_s: Annotated[float, Meta(ge=SYNCHRONOUS_SILENCE_S_MIN, le=SILENCE_S_MAX)] | None
     # If True, gateways may write right after the promotion, before anybody has reconciled lost payments.
     admits: bool = False
 

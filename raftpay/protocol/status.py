@@ -110,6 +110,9 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     automatic: the latest actions that the cluster took by itself, oldest first.
     spare_problem: on a leader, which spares could not take over, and why; otherwise "".
     replacement: on a leader with spares, when a silent voter will be replaced, or why not; otherwise "".
+    is_synchronous: whether entries are applied only once they are in the backup target. On a standby, or in a restored
+        ledger that is not open yet, this describes the cluster that the ledger comes from.
+    synchronous_waits_for_upgrade: whether the node's file asks for that mode, but a member does not know it.
     failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
     """
 
@@ -163,6 +166,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     replacement: str = ""
     spare_problem: str = ""
     ledger_ahead_s: float = 0.0
+    is_synchronous: bool = False
+    synchronous_waits_for_upgrade: bool = False
     data_directory: str
     pid: int
 

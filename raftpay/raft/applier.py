@@ -1,7 +1,7 @@
 """Applies committed entries to the state machine in order, and returns the results to their proposers.
 
 The engine has it work in short slices, so that messages and heartbeats are handled in between. A slice also ends at an
-entry that the state machine is still preparing.
+entry that the state machine is still preparing, or that the gate holds back (release_gate.py).
 """
 
 from collections.abc import Callable
@@ -9,6 +9,7 @@ from collections.abc import Callable
 from raftpay.errors import EngineStoppedError, EntryFailedError, LeadershipLostError, RaftpayError
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR, RaftLog
 from raftpay.raft.pysyncobj_state import RaftState
+from raftpay.raft.release_gate import ReleaseGate
 
 # A callback that gets a proposal's outcome once: the result of applying it, or an error if this node will not learn it.
 ProposalDone = Callable[[object, Exception | None], None]
@@ -21,10 +22,11 @@ class Applier:
         self,
         log: RaftLog,
         state: RaftState,
+        gate: ReleaseGate,
         prepare: Callable[[int, bytes], bool],
         apply: Callable[[int, bytes], object],
     ) -> None:
-        self._log, self._state, self.prepare, self.apply = log, state, prepare, apply
+        self._log, self._state, self._gate, self.prepare, self.apply = log, state, gate, prepare, apply
         # The commit index at the last slice. Entries up to it are applied without waiting for a tick.
         self.due_index = 0
         # True while the state machine is preparing the next entry. Each slice continues the preparation.
@@ -57,10 +59,12 @@ class Applier:
         """
         state = self._state
         first, last = state.applied_index + 1, state.commit_index
-        if first > last or self.is_paused:
+        if first > last or self.is_paused or not self._gate.admits(first):
             return
         self.due_index = last
         for entry in self._log.committed(first, first if self._is_preparing else last):
+            if entry.index > first and not self._gate.admits(entry.index):
+                return
             kind, command = entry.payload[:1], entry.payload[1:]
             # A MEMBERS entry needs no work here, because a configuration takes effect when it is appended.
             if kind not in (REGULAR, NO_OP, MEMBERS):

@@ -29,6 +29,7 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
+    Applied,
     BootstrapNotice,
     Heartbeat,
     HeartbeatReply,
@@ -48,6 +49,7 @@ from raftpay.raft.options import RaftOptions
 from raftpay.raft.progress_watch import ProgressWatch
 from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.read_index import PendingReads, ReadDone
+from raftpay.raft.release_gate import ReleaseGate
 from raftpay.raft.replication import FollowerLog, Replication
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.spares import SparePolicy
@@ -104,7 +106,8 @@ class Engine:
         self.follower_log = FollowerLog(log, self.state, self._events)
         self._progress = ProgressWatch(self._events, self.state, self.membership, self.replication, snapshots)
         self.full_disks = FullDisks(options.name, log.journal, self.state, self.membership)
-        self.applier = Applier(log, self.state, prepare, apply)
+        self.gate = ReleaseGate(self.state)
+        self.applier = Applier(log, self.state, self.gate, prepare, apply)
         self.cross_checks = CrossChecks(options, self.membership, clock_ns)
         self.spares = SparePolicy(options, self.membership, self.cross_checks.clocks)
         self.changes = MemberChanges(log, self.state, self.membership, self.replication, self._add, spares=self.spares)
@@ -127,6 +130,7 @@ class Engine:
         """Give the engine its host. Call this before the first event."""
         self._host = host
         self.spares.start(host)
+        self.gate.start(host)
         self._invariants.check_state()
 
     # ---- state ------------------------------------------------------------------------------------------------------
@@ -162,7 +166,7 @@ class Engine:
         A follower leaves a small backlog to the next tick unless a read is waiting, because batches apply faster.
         """
         state = self.state
-        if state.applied_index >= state.commit_index or self.applier.is_paused:
+        if state.applied_index >= state.commit_index or self.applier.is_paused or self.gate.is_holding:
             return False
         return (
             state.role == LEADER
@@ -262,6 +266,9 @@ class Engine:
         if snapshots is not None and (
             not divergence.may_have_diverged or (divergence.has_last_disputed_copy and snapshots.has_gap)
         ):
+            if self.gate.has_ended and self.gate.passed_index > snapshots.index:
+                # Otherwise a restart would need releases for old entries, from a backup target that may be gone.
+                snapshots.is_wanted = True
             snapshots.tick(self.applied_index, now())
 
     def _tick_as_leader(self) -> None:
@@ -321,6 +328,13 @@ class Engine:
             self._commit_to(self.replication.committed())
             if self.state.applied_index < self.state.commit_index and self._is_backlog_small():
                 self.applier.advance()  # Apply at once, because clients are waiting.
+            elif self.gate.released_index:
+                self._host.request_release()
+
+    def release(self, index: int) -> None:
+        """Let this leader apply the committed entries up to `index`, which the gate holds back."""
+        assert index <= self.state.commit_index, f"entry {index} is released, but not committed"
+        self.gate.released_index = max(self.gate.released_index, index)
 
     def _commit_to(self, commit_index: int) -> None:
         before = self.state.commit_index
@@ -376,7 +390,9 @@ class Engine:
             done(NotLeaderError(self.leader))
 
     def _confirm_read(self, confirmed: Callable[[int], None]) -> None:
-        self.reads.confirm(self.replication.begin_round(), self.commit_index, confirmed)
+        # No node has applied an entry that a ready leader holds back, so a read need not wait for it.
+        read_index = self.applied_index if self.gate.is_holding else self.commit_index
+        self.reads.confirm(self.replication.begin_round(), read_index, confirmed)
         self._send_heartbeats(self.replication.connected())
 
     def _on_read_index(self, peer: str, message: ReadIndex) -> None:
@@ -425,6 +441,8 @@ class Engine:
                 self._on_read_index(peer, message)
             case ReadIndexReply():
                 self.reads.answered(message.number, message.read_index, self.applied_index, is_fenced=message.is_fenced)
+            case Applied():
+                self.gate.note_applied_elsewhere(message.index)
             case SnapshotOffer():
                 self._on_snapshot_offer(peer, message)
             case BootstrapNotice():
@@ -458,6 +476,8 @@ class Engine:
             self.cross_checks.from_leader(message.note)
             self.membership.watermarks.note(peer, index=message.held_index)
             self._commit_to(self.follower_log.committed(message.commit_index))
+            if self.gate.is_holding:
+                self._send(peer, Applied(self.applied_index))  # This makes the leader tell how far it has applied.
         self._send(
             peer, HeartbeatReply(self.term, message.round, message.sent_us, self.cross_checks.to_leader(), self.is_full)
         )
@@ -499,6 +519,8 @@ class Engine:
         heartbeat = self.replication.heartbeat(self.cross_checks.to_followers(), is_busy=self._is_busy)
         self.elections.note_busy(is_busy=heartbeat.is_busy)
         for peer in peers:
+            if self.gate.was_used:
+                self._send(peer, Applied(self.applied_index))
             self._send(peer, heartbeat)
 
     def _send(self, peer: str, message: Message) -> None:
@@ -519,6 +541,7 @@ class Engine:
                 self.snapshots.fetcher.abandon()
         else:
             self.applier.abandon()
+            self.gate.released_index = 0
             self.replication.end()
             self.full_disks.followers.clear()
             if self.snapshots is not None:

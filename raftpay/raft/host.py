@@ -24,3 +24,9 @@ class RaftHost(Protocol):
 
     def is_automation_paused(self) -> bool:
         """Return whether an operator has paused automatic steps, such as the replacement of a voter by a spare."""
+
+    def needs_release(self) -> bool:
+        """Return whether the entry after the last applied one must be released before it is applied."""
+
+    def request_release(self) -> None:
+        """Note that committed entries wait for `RaftNode.release`. This must not call the engine."""

@@ -238,6 +238,15 @@ class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):
     is_fenced: bool = False
 
 
+class Applied(Struct, frozen=True, array_like=True, tag=22):
+    """Tells a peer that the sender has applied the entries up to `index`, so that they need no release there.
+
+    It is sent only in a cluster whose entries have needed a release (release_gate.py), where every member knows it.
+    """
+
+    index: Count
+
+
 # A SHA-256 hash.
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
@@ -310,6 +319,7 @@ Message = (
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply
+    | Applied
     | SnapshotOffer
     | BootstrapNotice
     | FileFetch

@@ -118,7 +118,7 @@ class RaftNode:
             snapshots=self.snapshots,
             clock_ns=self._parts.clock_ns,
         )
-        self.timeouts, self.spares = self._engine.timeouts, self._engine.spares
+        self.timeouts, self.spares, self.gate = self._engine.timeouts, self._engine.spares, self._engine.gate
         self.zone_of = self._engine.membership.zone_of
         step_aside_policy = StepAsidePolicy(options.name, options.step_aside_s)
         self.health = HealthMonitor(
@@ -460,6 +460,10 @@ class RaftNode:
         """Stop applying entries until the returned function is called, for example during a disk read."""
         self._engine.applier.is_paused = True
         return lambda: self._driver.call(self._engine.applier.resume)
+
+    def release(self, index: int) -> None:
+        """Let this leader apply the committed entries up to `index` (see release_gate.py)."""
+        self._driver.call(self._engine.release, index)
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
         """Send overdue heartbeats. Call this during work that blocks the event loop, to prevent an election."""

@@ -23,6 +23,7 @@ from raftpay.ledger.types import COMMAND_VERSION_MIN as COMMAND_VERSION_MIN
 from raftpay.ledger.types import (
     Command,
 )
+from raftpay.replica.backup_mode import MODE_KEY, synchronous_term
 from raftpay.replica.epochs import Epoch, advance
 from raftpay.storage.snapshots import StateFile
 
@@ -105,6 +106,18 @@ class LedgerStateMachine:
     def join(self, host: MachineHost) -> None:
         """Make this the state machine of a running node."""
         self._host = host
+
+    @property
+    def synchronous_term(self) -> int:
+        """Return the Raft term in which this cluster's backup became synchronous, or 0 if it is asynchronous."""
+        settings = self._ledger.settings
+        return synchronous_term(settings, self.epoch.number) if MODE_KEY in settings else 0
+
+    @property
+    def origin_synchronous_term(self) -> int:
+        """Return the same for the cluster that this ledger was restored from or follows, as of its last entry here."""
+        origin = self.epoch.origin
+        return 0 if origin is None else synchronous_term(self._ledger.settings, origin.number)
 
     def prepare(self, index: int, payload: bytes) -> bool:
         """Do part of the disk reads that the next entry needs. Return True once it can be applied in one go.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from raftpay.errors import LeadershipLostError, LedgerClosedError
 from raftpay.ledger import AuditEvent
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.replica.epochs import Epoch
@@ -20,6 +21,8 @@ class EpochChanger:
     def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
         self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._group_commit, self._proposer = group_commit, group_commit.proposer
+        # The Raft term in which this node has proposed the closing entry of a synchronous ledger, or 0.
+        self._closing_term = 0
 
     def change(self, call: Call, request: CheckedRequest, new_epoch: Epoch) -> None:
         """Log an operator's request in a command of its own, with which `new_epoch` begins.
@@ -35,8 +38,20 @@ class EpochChanger:
 
     def close_ledger(self, successor: int) -> None:
         """Close this ledger permanently, because the cluster with the bootstrap id `successor` has taken over."""
-        if self._raft.is_ready and self._machine.epoch.is_open:
-            self._proposer.propose([], replace(self._machine.epoch, is_open=False, successor=successor))
+        if not self._raft.is_ready or not self._machine.epoch.is_open:
+            return
+        closed = replace(self._machine.epoch, is_open=False, successor=successor)
+        if not self._machine.synchronous_term:
+            self._proposer.propose([], closed)
+            return
+        # No entry is released any more, not even the closing one. It only tells the successor that it need not wait.
+        if self._closing_term != self._raft.term and self._proposer.propose([], closed):
+            self._closing_term = self._raft.term
+        why = "another cluster has taken over this ledger"
+        self._group_commit.refuse_queued(LedgerClosedError(f"{why}. Nothing was written"))
+        self._proposer.refuse(
+            [*self._proposer.unanswered_writes()], LeadershipLostError(f"it is in the log, but {why}")
+        )
 
     def _with_fork(self, new_epoch: Epoch) -> Epoch:
         """Record where a standby's events begin to differ from those of the ledger that it has followed."""

@@ -20,6 +20,8 @@ _RETRY_S: Final = 0.25
 _READY_S: Final = 0.05
 # An idle leader sweeps this long after the last command.
 _IDLE_INTERVAL_NS: Final = 10 * 10**9
+# With a synchronous backup it sweeps sooner, so that a standby can take a short silence for a disaster.
+_SYNCHRONOUS_INTERVAL_NS: Final = 2 * 10**9
 # While digests differ and no majority agrees, no client is answered, so the nodes compare again sooner.
 _DISPUTED_INTERVAL_NS: Final = 10**9
 
@@ -41,7 +43,8 @@ class ExpirySweeper:
         if self._is_closed or self._proposer.in_flight:
             return
         is_disputed = bool(self._raft.cross_checks.divergence.dispute)
-        next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else _IDLE_INTERVAL_NS)
+        idle_ns = _SYNCHRONOUS_INTERVAL_NS if self._machine.synchronous_term else _IDLE_INTERVAL_NS
+        next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else idle_ns)
         due_ns = min(self._ledger.next_expiry or next_sample, next_sample)
         if self._timer is not None and self._due_ns <= due_ns:
             # Each command postpones the idle sweep. One timer that fires early is cheaper than a timer per command.

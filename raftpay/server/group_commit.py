@@ -125,7 +125,8 @@ class GroupCommit:
     def refusal(self) -> str:
         """Why this node takes no payments although it leads an open ledger, and what to do; "" if it takes them."""
         if not self._raft.is_ready or not self._machine.epoch.is_open:
-            return ""
+            # A new leader does not become ready while the synchronous backup holds its first entry back.
+            return self._lifecycle.mode.refusal
         if cause := self._lifecycle.outage_cause():
             return cause
         if reason := self._raft.full_disk_reason:
@@ -178,6 +179,10 @@ class GroupCommit:
             if not self._is_closed and not self._raft.full_disk_reason:
                 self.proposer.propose_audit_events([event])
 
+    def refuse_queued(self, error: Exception) -> None:
+        """Refuse the writes that are not in the log yet."""
+        self.proposer.refuse(self._queue.take_all(), error)
+
     # ---- forming batches --------------------------------------------------------------------------------------------
 
     def flush_soon(self) -> None:
@@ -191,7 +196,7 @@ class GroupCommit:
             if self._queue.event_count:
                 self._propose_waiting()
         except (NotLeaderError, LedgerClosedError) as error:
-            self.proposer.refuse(self._queue.take_all(), error)
+            self.refuse_queued(error)
         if not self.proposer.in_flight:
             self.sweeper.schedule()
             if self._is_closed:
@@ -294,5 +299,8 @@ class GroupCommit:
             write.call.refuse(UNKNOWN, "the node stopped before it was known to be committed")
 
     def _tell_drained(self) -> None:
-        if self._drained is not None and not self._drained.done() and not self._queue and not self.proposer.in_flight:
+        if self._drained is None or self._drained.done() or self._queue:
+            return
+        # A command that the synchronous backup holds back may never finish, so it counts only while a caller waits.
+        if not self.proposer.in_flight or (self._raft.gate.is_holding and not any(self.proposer.unanswered_writes())):
             self._drained.set_result(None)

@@ -13,6 +13,7 @@ from msgspec import Struct
 from raftpay.errors import LedgerClosedError, NotLeaderError
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.replica.replica import Replica
+from raftpay.server.backup_mode import BackupMode
 from raftpay.server.protection import HostPort, Protection
 
 
@@ -29,7 +30,8 @@ class LedgerFacts(Struct, frozen=True, gc=False):
     is_open: bool
     # This node leads and needs a lease from the backup target, but has none at the moment.
     has_lost_lease: bool
-    # The fence has confirmed that no other cluster took over, or the ledger has no fence.
+    # The fence has confirmed that no other cluster took over, or the ledger has no fence. A leader whose backup is to
+    # be synchronous has also made it so.
     is_confirmed: bool
 
 
@@ -109,10 +111,10 @@ RULES: Final = {
 class Lifecycle:
     """Applies `decide_state` and `RULES` to a running node."""
 
-    def __init__(self, replica: Replica, protection: Protection, host: HostPort) -> None:
+    def __init__(self, replica: Replica, protection: Protection, mode: BackupMode, host: HostPort) -> None:
         self._raft, self._machine = replica.raft, replica.machine
         self._fence, self._following = protection.fence, protection.following
-        self._host = host
+        self.mode, self._host = mode, host
 
     @property
     def state(self) -> LedgerState:
@@ -148,10 +150,10 @@ class Lifecycle:
             raise LedgerClosedError(refusal)
 
     def outage_cause(self) -> str:
-        """Return why the fence or the host keeps an open ledger from taking writes and what to do, or ""."""
+        """Return why the backup or the host keeps an open ledger from taking writes and what to do, or ""."""
         if not self._machine.epoch.is_open:
             return ""
-        return (self._fence is not None and self._fence.refusal) or self._host.host_refusal()
+        return (self._fence is not None and self._fence.refusal) or self.mode.refusal or self._host.host_refusal()
 
     def may_acknowledge(self) -> bool:
         """Return whether a committed write may be acknowledged, which ends once another cluster may have taken over.
@@ -182,7 +184,7 @@ class Lifecycle:
         if fence is None or epoch.is_copy:
             is_confirmed = True
         elif is_leader:
-            is_confirmed = fence.may_acknowledge()
+            is_confirmed = fence.may_acknowledge() and not self.mode.is_beginning
         else:
             leader = raft.health.peers.get(raft.leader or "")
             is_confirmed = fence.has_looked and not (leader and leader.is_refusing)

@@ -42,6 +42,7 @@ from raftpay.wire.tls import NodeTls
 # The backup and failover modules are imported only if configured, because their libraries cost time and memory.
 if TYPE_CHECKING:
     from raftpay.backup.log_shipper import LogShipper
+    from raftpay.backup.tail_shipper import TailShipper
     from raftpay.backup.worker import StoreWorker
     from raftpay.failover.auto_promotion import AutoPromoter
     from raftpay.failover.fence import Fence
@@ -91,6 +92,7 @@ class Node:
         self.data_watch, self.rejoining = parts.data_watch, parts.rejoining
         self._memory_free_bytes = parts.memory_free_bytes
         self.shipping: LogShipper | None = None
+        self.tail: TailShipper | None = None
         self.fence: Fence | None = None
         self.inheriting: Takeover | None = None
         self.following: StandbyFollower | None = None
@@ -99,12 +101,12 @@ class Node:
         # The sampler stays None in simulated nodes.
         self.sampler: Sampler | None = None
         if config.backup is not None:
-            from raftpay.backup import log_shipper, target  # noqa: PLC0415 - slow to load
+            from raftpay.backup import log_shipper, tail_shipper, target  # noqa: PLC0415 - slow to load
             from raftpay.failover import fence, takeover  # noqa: PLC0415 - slow to load
 
             place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
             self.shipping, self.inheriting = log_shipper.LogShipper(place, name), takeover.Takeover(place)
-            self.fence = fence.Fence(place, self.shipping)
+            self.tail, self.fence = tail_shipper.TailShipper(place, self.shipping), fence.Fence(place, self.shipping)
         if config.standby is not None:
             from raftpay.failover import auto_promotion, standby  # noqa: PLC0415
 
@@ -112,6 +114,7 @@ class Node:
             self.promoting = auto_promotion.AutoPromoter(replica, config.cluster_id, self.following, parts.environment)
         protection = Protection(
             shipping=self.shipping,
+            tail=self.tail,
             fence=self.fence,
             inheriting=self.inheriting,
             following=self.following,
@@ -182,7 +185,8 @@ class Node:
     async def take_part(self) -> None:
         """Listen to peers and clients, then start the backup and standby tasks. Raises ConfigError for a busy port."""
         service = self.service
-        await self.replica.start(ServerRaftHost(self.replica, self.fence, service.lifecycle, service.group_commit))
+        host = ServerRaftHost(self.replica, self.fence, self.tail, service.lifecycle, service.group_commit)
+        await self.replica.start(host)
         address = self.node_config.client_listen or self.node_config.client
         await self.rpc_server.start(address, self.tls)
         if self.data_watch is not None:
@@ -265,7 +269,7 @@ class Node:
         self.service.group_commit.abandon()
         await self.rpc_server.stop()
         tasks = self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.rejoining, self.sampler
-        for task in tasks:
+        for task in (self.service.synchronous_backup, self.tail, *tasks):
             if task is not None:
                 await task.stop()
         for worker in self._leaving:

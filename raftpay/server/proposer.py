@@ -33,6 +33,8 @@ _event_count_of: Final = attrgetter("request.event_count")
 
 # One more command may be in flight for each period of this length in a network round trip.
 ROUND_TRIP_STEP_US: Final = 10_000
+# With a synchronous backup at least this many commands may be in flight, because each waits for the backup target.
+_SYNCHRONOUS_IN_FLIGHT_MAX: Final = 4
 
 
 class CommandProposer:
@@ -78,7 +80,9 @@ class CommandProposer:
     def has_room(self) -> bool:
         """Return whether another command may be in flight. A slow link allows more, to keep the link busy."""
         excess, timeouts = len(self.in_flight) + 1 - self._in_flight_max, self._raft.timeouts
-        return excess <= 0 or excess * ROUND_TRIP_STEP_US <= max(timeouts.round_trip_us, timeouts.distance_us)
+        if excess <= 0 or excess * ROUND_TRIP_STEP_US <= max(timeouts.round_trip_us, timeouts.distance_us):
+            return True
+        return self._machine.synchronous_term > 0 and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
 
     def unanswered_writes(self) -> Iterator[QueuedWrite]:
         return (write for batch in self.in_flight.values() for write in batch if write.call.is_open)

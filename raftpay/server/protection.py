@@ -57,21 +57,38 @@ class FencePort(Protocol):
     def refusal(self) -> str:
         """Why this leader may not acknowledge writes and what to do; "" if it may, or is about to find out."""
 
+    async def wait_until_backed_up(self, index: int) -> None:
+        """Return once every successor will find the log up to the applied entry `index`. Raises StorageError."""
+
+
+class TailPort(Protocol):
+    # Why the last attempt to ship failed, or "".
+    problem: str
+
+    def ship(self) -> None:
+        """Start shipping the committed entries that wait for the synchronous backup."""
+
+    async def mark_target(self, term: int) -> None:
+        """Prepare the target for a synchronous backup that begins in this Raft term. Raises StorageError."""
+
 
 class TakeoverPort(Protocol):
     async def predecessor(self) -> Predecessor:
         """Describe the cluster that `claim_ledger` would replace. Raises NotCommitted."""
 
-    async def claim_ledger(self, replaces: int | None) -> None:
-        """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected or OutcomeUnknown."""
+    async def claim_ledger(self, replaces: int | None) -> bool:
+        """Make this restored cluster the successor of its origin, and return whether nothing was lost.
+
+        Raises NotCommitted, Rejected or OutcomeUnknown.
+        """
 
 
 class StandbyPort(Protocol):
     @property
     def info(self) -> FollowingInfo | None: ...
 
-    async def take_over(self, *, accepts_loss: bool) -> None:
-        """Make this standby the successor of its primary. Raises NotCommitted, Rejected or OutcomeUnknown."""
+    async def take_over(self, *, accepts_loss: bool) -> bool:
+        """Make this standby the successor of its primary. Returns and raises like `TakeoverPort.claim_ledger`."""
 
 
 class PromotionPort(Protocol):
@@ -91,8 +108,9 @@ class RejoinPort(Protocol):
 class Protection:
     """The parts of a node that guard against the loss of its site."""
 
-    # The next three parts are None if the cluster file has no [backup] section.
+    # The next four parts are None if the cluster file has no [backup] section.
     shipping: BackupPort | None
+    tail: TailPort | None
     fence: FencePort | None
     inheriting: TakeoverPort | None
     # The next two parts are None if the cluster file has no [standby] section.

@@ -4,16 +4,22 @@ from raftpay.replica.automatic_steps import pause_of
 from raftpay.replica.replica import Replica
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.lifecycle import Lifecycle
-from raftpay.server.protection import FencePort
+from raftpay.server.protection import FencePort, TailPort
 
 
 class ServerRaftHost:
-    """The `RaftHost` of a running node. `fence` is None if the cluster file has no [backup] section."""
+    """The `RaftHost` of a running node. `fence` and `tail` are None if the cluster file has no [backup] section."""
 
     def __init__(
-        self, replica: Replica, fence: FencePort | None, lifecycle: Lifecycle, group_commit: GroupCommit
+        self,
+        replica: Replica,
+        fence: FencePort | None,
+        tail: TailPort | None,
+        lifecycle: Lifecycle,
+        group_commit: GroupCommit,
     ) -> None:
         self._replica, self._fence, self._lifecycle, self._group_commit = replica, fence, lifecycle, group_commit
+        self._machine, self._tail = replica.machine, tail
 
     def is_fenced(self) -> bool:
         return self._lifecycle.is_fenced
@@ -32,3 +38,10 @@ class ServerRaftHost:
 
     def is_automation_paused(self) -> bool:
         return pause_of(self._replica) is not None
+
+    def needs_release(self) -> bool:
+        return self._machine.synchronous_term > 0
+
+    def request_release(self) -> None:
+        if self._tail is not None:
+            self._tail.ship()

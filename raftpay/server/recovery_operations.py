@@ -9,6 +9,7 @@ it from the status (gateway/clients.py). Nodes still refuse a client that states
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
@@ -156,9 +157,9 @@ class EpochOperations:
     def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
         self._check_may_open()
         if (inheriting := self._pending_takeover()) is None:
-            self._open(call)
+            self._open(call, False)
         else:
-            self._start_task(call, inheriting.claim_ledger(request.replaces), lambda _: self._open(call))
+            self._start_task(call, inheriting.claim_ledger(request.replaces), partial(self._open, call))
 
     def _pending_takeover(self) -> TakeoverPort | None:
         """Return the object that fences the previous cluster, or None if opening this ledger replaces no cluster."""
@@ -180,7 +181,7 @@ class EpochOperations:
         # A standby keeps its primary's lineage, and has applied more payments since it was restored.
         return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
 
-    def _open(self, call: Call) -> None:
+    def _open(self, call: Call, is_complete: bool) -> None:
         epoch = self._machine.epoch
         if epoch.is_open:
             call.answer((self._ledger.time, 0))
@@ -190,11 +191,11 @@ class EpochOperations:
             return
         # Opening is audited even on a cluster without TLS, because it decides which balances are the real ones.
         act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
-        self._epoch_changer.change(call, check_single_request(act), self._opened_epoch())
+        self._epoch_changer.change(call, check_single_request(act), self._opened_epoch(is_complete=is_complete))
 
-    def open_automatically(self, evidence: str, admits: bool) -> None:
+    def open_automatically(self, evidence: str, admits: bool, is_complete: bool) -> None:
         """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason."""
-        epoch, after = self._machine.epoch, self._opened_epoch()
+        epoch, after = self._machine.epoch, self._opened_epoch(is_complete=is_complete)
         if epoch.is_open or epoch.successor:
             return
         acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
@@ -203,10 +204,13 @@ class EpochOperations:
             acts.append(admission_event(BY, after.lineage))
         self._epoch_changer.change_automatically(acts, after)
 
-    def _opened_epoch(self) -> Epoch:
+    def _opened_epoch(self, *, is_complete: bool) -> Epoch:
+        """Return the epoch that opens this ledger. `is_complete` says that a synchronous backup has lost nothing."""
         epoch, own = self._machine.epoch, self._raft.bootstrap_id
-        # If the old cluster's final entry names this cluster as successor, nothing was lost and the lineage stays.
-        lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.successor == own else own
+        # If the old cluster's final entry names this cluster as successor, nothing was lost either.
+        lineage = (
+            epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
+        )
         return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time())
 
     def take_over(self, call: Call, request: TakeOver) -> None:
@@ -222,7 +226,7 @@ class EpochOperations:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:
             self._start_task(
-                call, self._following.take_over(accepts_loss=request.accepts_loss), lambda _: self._open(call)
+                call, self._following.take_over(accepts_loss=request.accepts_loss), partial(self._open, call)
             )
 
     def arm_standby(self, call: Call, request: ArmStandby) -> None:

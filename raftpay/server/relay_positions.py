@@ -25,6 +25,7 @@ from raftpay.ledger.results import SettingResult
 from raftpay.ledger.types import SETTINGS_VERSION, AuditEvent, SetSetting
 from raftpay.protocol import SteerRelayRequest
 from raftpay.protocol.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
+from raftpay.replica.backup_mode import MODE_KEY
 from raftpay.replica.replica import Replica
 from raftpay.server.callers import may_relay
 from raftpay.server.calls import UNAVAILABLE, Call, CallProxy
@@ -57,6 +58,7 @@ class RelayTable:
 
     def __init__(self, replica: Replica) -> None:
         self._raft, self._ledger = replica.raft, replica.ledger
+        self._machine = replica.machine
 
     def now(self) -> int:
         try:
@@ -69,7 +71,18 @@ class RelayTable:
             return None
         record = _decoded(value)
         # `abs` also ends the lease if the clocks were set back, so that a lease cannot outlast its relay.
-        return replace(record, is_held=False) if abs(self.now() - record.time) > LEASE_S * 1e9 else record
+        is_over = abs(self.now() - record.time) > LEASE_S * 1e9 or self._is_from_lost_cluster(record)
+        return replace(record, is_held=False) if is_over else record
+
+    def _is_from_lost_cluster(self, record: RelayRecord) -> bool:
+        """Return whether a cluster with a synchronous backup gave this lease, and was then replaced in a failover.
+
+        A relay stops with its cluster's lease, which the successor has waited for, so another relay may start at once.
+        """
+        epoch = self._machine.epoch
+        if record.time > epoch.time or not epoch.is_open or epoch.origin is None or epoch.origin.successor:
+            return False
+        return MODE_KEY in self._ledger.settings
 
     def records(self) -> dict[str, RelayRecord]:
         keys = sorted(key for key in self._ledger.settings if key.startswith(_KIND))

@@ -40,6 +40,7 @@ from raftpay.replica.replica import Replica
 from raftpay.server import account_scope, query_replies, requests
 from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
 from raftpay.server.admin_operations import AdminOperations, AutomationOperations
+from raftpay.server.backup_mode import BackupMode
 from raftpay.server.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
 from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
 from raftpay.server.change_feed import ChangeWaiters
@@ -58,6 +59,7 @@ from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.recovery_operations import EpochOperations, LossOperations
 from raftpay.server.relay_positions import RelayOperations
 from raftpay.server.status_reporter import StatusReporter
+from raftpay.server.synchronous_backup import SynchronousBackupOperations
 from raftpay.server.tokens import TokenTracker
 from raftpay.server.write_replies import RecordReturningCall
 
@@ -89,9 +91,10 @@ class Service:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         raft, self._machine = replica.raft, replica.machine
         self._host = host
-        self.lifecycle = Lifecycle(replica, protection, host)
+        mode = BackupMode(config.backup, replica, protection)
+        self.lifecycle = Lifecycle(replica, protection, mode, host)
         self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
-        self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for)
+        self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for or mode.refusal)
         self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle, host)
         self.tokens = TokenTracker(replica, self.group_commit.proposer.now_ns)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
@@ -104,6 +107,9 @@ class Service:
         self.after_loss = LossOperations(replica, self.group_commit)
         self.relays = RelayOperations(replica, self.group_commit, protection.fence)
         self.automation = AutomationOperations(replica, self.group_commit)
+        self.synchronous_backup = SynchronousBackupOperations(
+            config, replica, mode, self.group_commit, self.reads, protection=protection
+        )
         self.admin = AdminOperations(config, replica, self.group_commit, self.epoch_changer, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
@@ -333,6 +339,8 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
     Operations.replay: OperationHandler(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
     Operations.admit_writes: OperationHandler(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
     Operations.pause_automation: OperationHandler(lambda s, *a: s.automation.pause(*a), _ALL),
+    Operations.end_synchronous_backup: OperationHandler(lambda s, *a: s.synchronous_backup.end(*a), _ALL),
+    Operations.wait_for_backup: OperationHandler(lambda s, *a: s.synchronous_backup.wait_for_backup(*a), _NONE),
     Operations.add_member: OperationHandler(lambda s, *a: s.admin.add_member(*a), _ALL, is_guarded=False),
     Operations.remove_member: OperationHandler(lambda s, *a: s.admin.remove_member(*a), _ALL, is_guarded=False),
     Operations.hand_over: OperationHandler(lambda s, *a: s.admin.hand_over(*a), _ALL, is_guarded=False),

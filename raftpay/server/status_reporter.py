@@ -124,18 +124,22 @@ class StatusReporter:
     def status(self, refusal: str = "") -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.cross_checks.clocks.offsets_ns()
         leader, tls = raft.leader, raft.options.tls
+        machine, state = self._machine, self._lifecycle.state
+        # A leader that only the synchronous backup keeps from becoming ready speaks for its cluster, and says why.
+        is_held = raft.role == "leader" and raft.gate.is_holding and (bool(refusal) or state is LedgerState.CLOSED)
         return NodeStatus(
             name=self._name,
             cluster_id=self._config.cluster_id,
             version=raftpay.__version__,
             role=raft.role,
-            is_ready=raft.is_ready,
+            is_ready=raft.is_ready or is_held,
             is_voter=raft.is_voter,
             is_spare=raft.is_spare,
             leader=leader,
             leader_address=None if leader is None else self.client_address(leader),
             term=raft.term,
-            commit_index=raft.commit_index,
+            # Readers of a node's disk go as far as this, so it must not include an entry that is held back.
+            commit_index=raft.applied_index if machine.synchronous_term else raft.commit_index,
             applied_index=raft.applied_index,
             last_index=raft.last_index,
             synced_index=raft.synced_index,
@@ -157,7 +161,7 @@ class StatusReporter:
             epoch=describe_epoch(
                 self._machine.epoch, is_admitted=is_admitted(self._machine.epoch, ledger, raft.command_version)
             ),
-            standing=self._lifecycle.state.value,
+            standing=state.value,
             waits_for=raft.waits_for,
             refusal=refusal,
             certificate_expires_s=None if tls is None else tls.expires_s,
@@ -181,6 +185,8 @@ class StatusReporter:
             automatic=steps_of(ledger) + unlogged_steps(self._replica),
             spare_problem=raft.spares.problem if raft.is_ready else "",
             replacement=raft.spares.outlook if raft.is_ready else "",
+            is_synchronous=bool(machine.synchronous_term if machine.epoch.is_open else machine.origin_synchronous_term),
+            synchronous_waits_for_upgrade=self._lifecycle.mode.waits_for_upgrade,
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

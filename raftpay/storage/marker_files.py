@@ -7,6 +7,8 @@
   from its peers lacks both, because adding them to the replicated state would break older releases.
 - `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up, so that `raftpay open` can
   check that they are down. Backups of format 1 name those nodes only inside their encrypted objects.
+- `synchronous-origin` is left by a restore from a synchronous backup. Only such a ledger may keep its lineage when it
+  is opened, because one that was recovered from disks may have other last entries than the backup.
 - `standby-source` and `backup.identity` make a node a standby although its cluster file has no [standby] section.
   `raftpay standby rejoin` writes them, because a node must not edit that file. They count only while the [backup]
   section names the same target.
@@ -95,6 +97,17 @@ def read_origin_nodes(disk: Disk) -> dict[str, str]:
         )
     except ValueError:
         return {}
+
+
+_SYNCHRONOUS_ORIGIN_NAME: Final = "synchronous-origin"
+
+
+def save_synchronous_origin(disk: Disk) -> None:
+    save_durably(disk, _SYNCHRONOUS_ORIGIN_NAME, b"restored from a synchronous backup\n")
+
+
+def has_synchronous_origin(disk: Disk) -> bool:
+    return disk.exists(_SYNCHRONOUS_ORIGIN_NAME)
 
 
 _STANDBY_SOURCE_NAME: Final = "standby-source"

@@ -90,7 +90,7 @@ def entry(index: int) -> Entry:
 
 def replica(index: int, bootstrap: int, epoch: Epoch) -> SimpleNamespace:
     """What these parts use of a node whose log ends there. No real one could have a million entries in this time."""
-    machine = SimpleNamespace(epoch=epoch, samples=[])
+    machine = SimpleNamespace(epoch=epoch, samples=[], origin_synchronous_term=0)
 
     def propose(_payload: bytes) -> asyncio.Future[None]:
         machine.epoch = Epoch(2, False, origin=Epoch(), index=machine.epoch.index + 1, origin_id=BOOTSTRAP_ID)

@@ -154,7 +154,10 @@ def test_a_lease_that_the_target_loses_is_known_all_the_same_and_written_again(
             await until(lease.exists)
         lease.unlink()
 
-        assert longest_lease_s(BackupRepository(FolderStore(target)), "test", leader.raft.bootstrap_id) > 30
+        store, own = FolderStore(target), leader.raft.bootstrap_id
+        assert (
+            longest_lease_s(BackupRepository(store), "test", own, SuccessorRecord(store, "test", own).promises()) > 30
+        )
 
     run_scenario(scenario)
 

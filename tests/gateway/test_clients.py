@@ -16,6 +16,29 @@ from tests.server.test_recovery_operations import restored, running
 REFUSED = (409, "restored", "not_this_time", "never")
 
 
+def pay_and_wait(addresses):
+    body = {"debit_account": "a", "credit_account": "b", "amount": "1"}
+    with in_thread(GatewayOptions(addresses)) as web:
+        web.make("/v1/accounts/a", currency="EUR")
+        web.make("/v1/accounts/b", currency="EUR")
+        assert web("PUT", "/v1/transfers/t1", body, Raftpay_Wait="standby").verdict[:2] == (400, "malformed")
+        assert web("PUT", "/v1/transfers/t1", body, Raftpay_Wait="backup").status == 201
+
+
+@pytest.mark.long
+def test_a_write_can_wait_for_the_backup(run_cluster, tmp_path):
+    (target := tmp_path / "backup").mkdir()
+
+    async def scenario():
+        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\ninterval_s = 2\n') as cluster:
+            leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
+            await until(backups.states)
+            await asyncio.to_thread(pay_and_wait, cluster.config.client_addresses)
+            assert backups.history("test").end >= leader.raft.applied_index
+
+    run_scenario(scenario)
+
+
 def before(addresses):
     with in_thread(GatewayOptions(addresses)) as web:
         web.make("/v1/accounts/a", currency="EUR")

@@ -96,6 +96,7 @@ REPORTED = [
     ("entry_failed", 0, lambda s: s.says("n2", failed_entry="entry 5 raised KeyError")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its lease has ended")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
+    ("backup_not_synchronous", 0, lambda s: s.says(ALL, synchronous_waits_for_upgrade=True)),
     ("upgrade_held", 0, lambda s: s.says(ALL, upgrade_held_by=["n2"])),
     ("disk_full", 0, lambda s: s.says("n2", is_disk_full=True)),
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),

@@ -74,6 +74,12 @@ class PlainHost:
     def has_peer_seen_target(self, peer: str) -> bool:
         return self.peers_have_seen_target
 
+    def needs_release(self) -> bool:
+        return False
+
+    def request_release(self) -> None:
+        raise AssertionError("no entry needs a release")
+
     def is_automation_paused(self) -> bool:
         return self.is_paused
 

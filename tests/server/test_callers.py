@@ -31,6 +31,7 @@ READING = WATCHING | {
     "changes",
     "packed_changes",
     "report_relay",
+    "wait_for_backup",
     "lookup_transactions",
     "lookup_refusals",
     "audit_subjects",
@@ -48,6 +49,7 @@ MAY = {
         "take_over",
         "replay",  # Its handler asks for the other roles.
         "admit_writes",
+        "end_synchronous_backup",
         "pause_automation",
         "arm_standby",
         "rejoin",

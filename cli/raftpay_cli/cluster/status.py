@@ -160,6 +160,8 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
     # A leader that runs the old release does not report the held upgrade as a finding, so mention it here.
     if holders and not (view.leader and view.leader.upgrade_held_by):
         yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
+    if view.leader and view.leader.is_synchronous and view.leader.epoch.is_open:
+        yield Text("The backup is synchronous", style="dim")
     if view.leader and view.leader.shipping and (verified_ns := view.leader.shipping.verified_ns) is not None:
         when = f"{format_duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
         yield Text(f"Last good `raftpay backup verify`: {when}", style="dim")

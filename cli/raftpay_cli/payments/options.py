@@ -81,6 +81,11 @@ def _parse_day(_: click.Context, __: click.Parameter, text: str | None) -> date 
 value_date_option = click.option(
     "--value-date", metavar="DATE", callback=_parse_day, help="The day on which it counts, if not today: 2026-01-31."
 )
+wait_option = click.option(
+    "--wait-for-backup",
+    is_flag=True,
+    help="Succeed only when it is in the backup target too, where no failover loses it.",
+)
 forced_option = click.option("--forced", is_flag=True, help="No limit or freeze declines it. Needs the right `force`.")
 
 

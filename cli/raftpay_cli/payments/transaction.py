@@ -31,6 +31,7 @@ from raftpay_cli.payments.options import (
     id_option,
     metadata_option,
     value_date_option,
+    wait_option,
 )
 from raftpay_cli.settings import CliSettings
 
@@ -65,6 +66,7 @@ def transaction() -> None:
 )
 @forced_option
 @value_date_option
+@wait_option
 @pass_settings
 def create(
     settings: CliSettings,
@@ -76,6 +78,7 @@ def create(
     with_holds: bool,
     metadata: dict[str, str],
     minor: bool,
+    wait_for_backup: bool,
     **of_legs: Any,
 ) -> int:
     """Make a transaction: all its legs, in order, or none.
@@ -113,7 +116,7 @@ def create(
             + [Condition(name, None, bound(name, text), with_holds) for name, text in highs],
             metadata or None,
         )
-        return _send(settings, client, event, is_given=given_id is not None)
+        return _send(settings, client, event, is_given=given_id is not None, waits=wait_for_backup)
 
 
 @transaction.command()
@@ -262,9 +265,18 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
     return list(events.values())
 
 
-def _send(settings: CliSettings, client: Client, event: Transaction | TransactionSettlement, *, is_given: bool) -> int:
+def _send(
+    settings: CliSettings,
+    client: Client,
+    event: Transaction | TransactionSettlement,
+    *,
+    is_given: bool,
+    waits: bool = False,
+) -> int:
     with guard_submission(settings, "transaction", event.id, is_given=is_given):
         outcome = transact(client, event, sent_before=is_given)
+        if waits:
+            client.wait_for_backup()
         if outcome.is_ok:
             settings.mark_done(f"The transaction {event.id} is in the ledger.")
     if settings.is_json:

@@ -30,6 +30,7 @@ from raftpay_cli.payments.options import (
     label_rows,
     metadata_option,
     value_date_option,
+    wait_option,
 )
 from raftpay_cli.payments.transfer_lists import steps_table
 from raftpay_cli.settings import CliSettings
@@ -114,6 +115,7 @@ class _TransferArgs:
 )
 @forced_option
 @value_date_option
+@wait_option
 @click.option("--balancing-debit", is_flag=True, help="AMOUNT is a maximum: move what the debit account has.")
 @click.option("--balancing-credit", is_flag=True, help="AMOUNT is a maximum: move what the credit account owes.")
 @click.option("--closing-debit", is_flag=True, help="With --pending: close the debit account; voiding reopens it.")
@@ -152,7 +154,9 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
         given["flags"] = [name for name in TransferFlag.__members__ if given.get(name.lower())]
         given |= {"debit_account": (hold or args).debit_account, "credit_account": args.credit_account}
         given |= {"id": given_id or new_id(), "amount": amount, "currency": unit or args.currency, "target_id": target}
-        return _send(settings, client, transfer_of(given, kind), is_given=given_id is not None)
+        return _send(
+            settings, client, transfer_of(given, kind), is_given=given_id is not None, waits=given["wait_for_backup"]
+        )
 
 
 @transfer.command("show")
@@ -281,11 +285,11 @@ def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
     return Rejected(f"there is no {missing}, so the currency of {args.amount} is not known: correct the id")
 
 
-def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool) -> int:
+def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool, waits: bool) -> int:
     """Send the transfer, print its outcome and return the exit code. `is_given` says whether the user chose the id."""
     with guard_submission(settings, "transfer", event.id, is_given=is_given):
         # `sent_before` tells the client that an earlier run may have sent this id, and that it can still take effect.
-        outcome = client.create_transfers([event], sent_before=is_given)[0]
+        outcome = client.create_transfers([event], sent_before=is_given, wait_for_backup=waits)[0]
         if outcome.is_ok:
             settings.mark_done(f"The transfer {event.id} is in the ledger.")
     record = _look_up(client, event.id) if outcome.is_ok else None

@@ -15,12 +15,15 @@ from raftpay.backup.keys import make_key_files
 from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, open_backups, open_to_write
 from raftpay.backup.retention import expire as expire_backups
+from raftpay.backup.retention import expire_tails
+from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, place_of
 from raftpay.config import DAYS, DAYS_FORM, MIB
 from raftpay.errors import ConfigError, DiskFullError, Rejected, StorageError
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, format_duration, format_time_s, say, styled_word, table
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, format_duration, format_time_s, is_confirmed, say, styled_word, table
 from raftpay_cli.settings import CliSettings
 
 source_option = click.option("--from", "url", required=True, metavar="URL", help="Where the backups are.")
@@ -189,17 +192,59 @@ def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
         raise click.BadParameter(f"found {keep!r}, expected {DAYS_FORM}", param_hint="'--keep'")
     config = settings.cluster()
     backups = open_backups(url, None if config.backup is None else config.backup.key)
-    found = expire_backups(
-        backups, config.cluster_id, keep_days=int(keep[:-1]), now_ns=time.time_ns(), is_dry_run=dry_run
-    )
+    days, now_ns = int(keep[:-1]), time.time_ns()
+    count, size_bytes = expire_tails(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
+    found = expire_backups(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
+    count, size_bytes = count + len(found), size_bytes + sum(found.values())
     if not dry_run:
-        settings.mark_done(f"{len(found):,} objects are removed.")
-    value = {"objects": len(found), "size_bytes": sum(found.values()), "is_removed": not dry_run}
+        settings.mark_done(f"{count:,} objects are removed.")
+    value = {"objects": count, "size_bytes": size_bytes, "is_removed": not dry_run}
     what = "would be removed" if dry_run else "removed"
-    emit(
-        value, is_json=settings.is_json, table=lambda: [f"{len(found):,} objects, {_mib(value['size_bytes'])}: {what}"]
-    )
+    emit(value, is_json=settings.is_json, table=lambda: [f"{count:,} objects, {_mib(size_bytes)}: {what}"])
     return ExitCode.OK
+
+
+@backup.command()
+@click.option("--end", is_flag=True, help="Make the backup asynchronous, so that a failover can lose payments again.")
+@click.option("--target-lost", is_flag=True, help="Let the target in the cluster file replace one that is lost.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@pass_settings
+def synchronous(settings: CliSettings, end: bool, target_lost: bool, yes: bool) -> int:
+    """Show whether the backup is synchronous, or end that mode.
+
+    The mode begins by itself with `synchronous = true` under [backup]. To end it, remove that line from every node's
+    file, restart the nodes one by one, and run this with --end. That needs a working target, and is audited.
+
+    The mode is tied to the target in which it began. If that is lost, stop its standby for good. Then write a new
+    target into the cluster file, restart the nodes, and run this with --target-lost.
+    """
+    if end and target_lost:
+        raise click.UsageError("--end and --target-lost cannot be combined: replace the target first")
+    question = "A failover can then lose payments." if end else "Is every standby of the old target stopped for good?"
+    if (end or target_lost) and not yes and not is_confirmed(f"{question} Go on?"):
+        say("Nothing was changed.")
+        return ExitCode.NOT_COMMITTED
+    with open_client(settings) as client:
+        if end:
+            client.end_synchronous_backup()
+            settings.mark_done("The backup is asynchronous.")
+        status = settings.view(timeout_s=TIMEOUT_S).leader or client.status()
+    if target_lost:
+        _adopt_target(settings, status.founding_id)
+    mode = "synchronous" if status.is_synchronous else "asynchronous"
+    emit({"is_synchronous": status.is_synchronous}, is_json=settings.is_json, table=lambda: [f"The backup is {mode}."])
+    return ExitCode.OK
+
+
+def _adopt_target(settings: CliSettings, bootstrap_id: int) -> None:
+    config = settings.cluster()
+    if config.backup is None:
+        raise ConfigError(f"{config.path} has no section [backup]: name the new target there")
+    store = open_to_write(config.backup.target, config.backup.key).store
+    record = SuccessorRecord(store, config.cluster_id, bootstrap_id)
+    record.mark_synchronous(ANY_TERM, place_of(store, config.backup.target))
+    settings.mark_done(f"The synchronous backup goes to {config.backup.target}.")
+    say(f"Payments resume once {config.backup.target} has a snapshot. Restore the standby anew from there.")
 
 
 def _behind_s(settings: CliSettings) -> dict[int, float]:

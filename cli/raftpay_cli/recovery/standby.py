@@ -14,7 +14,13 @@ import msgspec
 from raftpay.admin.check import ANSWER_TIMEOUT_S
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.protocol import EpochInfo, FollowingInfo, NodeStatus
-from raftpay.protocol.recovery import SILENCE_S_DEFAULT, SILENCE_S_MAX, SILENCE_S_MIN, RejoinState
+from raftpay.protocol.recovery import (
+    SILENCE_S_DEFAULT,
+    SILENCE_S_MAX,
+    SILENCE_S_MIN,
+    SYNCHRONOUS_SILENCE_S_MIN,
+    RejoinState,
+)
 from raftpay_cli.command import CliCommand, CliGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
@@ -110,32 +116,37 @@ def switch(settings: CliSettings, yes: bool) -> int:
 
 
 @standby.command()
-@click.option("--accept-loss", is_flag=True, help="Required: what was not backed up will be missing.")
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="What was not backed up will be missing. Required unless the backup is synchronous.",
+)
 @pass_settings
 def promote(settings: CliSettings, accept_loss: bool) -> int:
     """Let the standby replace a cluster that is gone or cut off.
 
     The standby opens with everything that was backed up, and the first cluster is closed permanently. If the first
     cluster has `lease_s` in its file, it stops before the standby opens. Without a lease it takes payments for as long
-    as it cannot reach the backup target, so make sure that it is down.
+    as it cannot reach the backup target, so make sure that it is down. If its backup is synchronous, nothing is lost.
     """
-    if not accept_loss:
+    if not accept_loss and not _is_synchronous(settings):
         raise click.UsageError(
             "payments that were not backed up will be missing: see `raftpay standby status`, then add --accept-loss. "
             "If the other cluster runs, use `raftpay standby switch`"
         )
-    return _take_over(settings, accepts_loss=True, is_decided=True)
+    return _take_over(settings, accepts_loss=accept_loss, is_decided=True)
 
 
 @standby.command()
 @click.option(
     "--silence",
     "silence_s",
-    type=Duration(SILENCE_S_MIN, SILENCE_S_MAX),
+    type=Duration(SYNCHRONOUS_SILENCE_S_MIN, SILENCE_S_MAX),
     default=SILENCE_S_DEFAULT,
     show_default=True,
     metavar="SECONDS",
-    help="How long the first cluster must back up nothing. Two leases at least.",
+    help=f"How long the first cluster must back up nothing. Two leases at least, and {SILENCE_S_MIN:g} s unless "
+    "its backup is synchronous.",
 )
 @click.option(
     "--admit",
@@ -151,6 +162,12 @@ def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
     cluster needs `lease_s` in its file. Run `raftpay maintenance` before you stop the first cluster. Arming again
     replaces the options.
     """
+    if silence_s < SILENCE_S_MIN and not _is_synchronous(settings):
+        raise click.BadParameter(
+            f"found {silence_s:g}, expected at least {SILENCE_S_MIN:g}, because the first cluster's backup is not "
+            "known to be synchronous",
+            param_hint="'--silence'",
+        )
     return _set_arming(settings, silence_s, admits=admits)
 
 
@@ -159,6 +176,15 @@ def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
 def disarm(settings: CliSettings) -> int:
     """Keep the standby from promoting itself, until it is armed again."""
     return _set_arming(settings, None, admits=False)
+
+
+def _is_synchronous(settings: CliSettings) -> bool:
+    """Return whether this cluster's leader is known to have its ledger from a synchronous backup."""
+    try:
+        leader = settings.view(timeout_s=ANSWER_TIMEOUT_S).leader
+    except ConfigError:
+        return False
+    return leader is not None and leader.is_synchronous
 
 
 def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool) -> int:

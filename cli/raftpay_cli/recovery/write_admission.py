@@ -52,8 +52,11 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
             return ExitCode.NOT_COMMITTED
         client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.mark_done("The ledger is open.")
+        opened = client.opening().epoch
     say("The ledger is open.")
-    if not found.epoch.is_admitted:
+    if opened.lineage != found.epoch.lineage:
+        say("Its backup was synchronous, and nothing is missing. Give all programs the addresses of its nodes.")
+    if not opened.is_admitted:
         first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
         say(f"Gateways refuse writes until `raftpay admit`, or a restart with --lineage.{first}")
     return ExitCode.OK

@@ -12,6 +12,7 @@ from pyrage.x25519 import Identity
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.takeover_records import TrustRecord
+from raftpay.failover import auto_promotion
 from raftpay.failover.auto_promotion import ArmingState, AutoPromoter
 from raftpay.failover.standby import SilenceTimer, StandbyFollower
 from raftpay.lab.sim.backup_scenario import (
@@ -99,7 +100,13 @@ class Sites:
 @contextmanager
 def two_sites(*, has_account=True):
     run = Simulation(SimPlan(3, kinds=(), scenario=replace(ARMED, lease_s=2.0)), links={})
-    with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
+    with (
+        closing(run),
+        clock_replaced(run.schedule.engine_clock),
+        without_logs_and_gc(),
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr(auto_promotion, "SILENCE_S_MIN", 0.0)
         yield Sites(run, has_account)
 
 

@@ -1,0 +1,209 @@
+"""Ships a leader's committed entries at once while the backup is synchronous, and releases them for applying.
+
+An entry is released (raft/release_gate.py) when all of these hold:
+
+1. The target has a saved state, and every entry from there up to this one.
+2. After the entry was stored, the target has listed the mode's marker and no successor. A successor makes its claim
+   before it lists the log, so it either finds the entry or is seen here. No clock is involved.
+
+The blocks go into the tail of the log (catalog.py). log_shipper.py ships the same entries again once they are applied,
+in far fewer blocks. After any failure, and in each new term, this module first lists what the target has.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftpay.backup.catalog import LogBlock, contiguous_blocks, link_at, links_agree
+from raftpay.backup.log_shipper import LogShipper
+from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
+from raftpay.backup.upload import fork_message
+from raftpay.backup.worker import StoreWorker
+from raftpay.errors import DamagedFileError, StorageError
+from raftpay.log import log_line
+
+logger = logging.getLogger("raftpay.node")
+
+# This many blocks may be on their way at once.
+BLOCKS_IN_FLIGHT_MAX: Final = 4
+_RETRY_S: Final = 0.2
+
+
+class _NoSnapshotError(StorageError):
+    def __init__(self) -> None:
+        super().__init__("the target has no snapshot yet from which the log could be restored. One is on its way")
+
+
+@dataclass(slots=True)
+class _Session:
+    """Tracks the shipping in one Raft term and one period of the mode, until something fails."""
+
+    term: int
+    mode_term: int
+    # The first entry that is not on its way yet, or 0 until the target has been listed.
+    next: int = 0
+    # The entries up to this index are safe to release.
+    safe_index: int = 0
+    # The last index of each later block that is safe, by its first index. Blocks may arrive out of order.
+    early: dict[int, int] = field(default_factory=dict)
+
+
+class TailShipper:
+    """Performs the leader's part of the synchronous backup. It runs on the event loop."""
+
+    def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
+        self._shipping = shipping
+        self._target, self._replica, self._raft = target, target.replica, target.replica.raft
+        self._now_s = asyncio.get_running_loop().time
+        self._workers = [StoreWorker(target.replica, target.environment.threads) for _ in range(BLOCKS_IN_FLIGHT_MAX)]
+        self._idle = list(self._workers)
+        self._marking = StoreWorker(target.replica, target.environment.threads)
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._session: _Session | None = None
+        self._retry_s = 0.0
+        # Why the last attempt failed, or "" if it succeeded.
+        self.problem = ""
+
+    async def stop(self) -> None:
+        self._retry_s, self._session = float("inf"), None
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for worker in (*self._workers, self._marking):
+            await worker.stop()
+
+    async def mark_target(self, term: int) -> None:
+        """Prepare the target for a mode that begins in this Raft term. Raises StorageError."""
+
+        def mark() -> None:
+            self._newest_state_index()
+            self._target.open_to_write()
+            self._target.succession().mark_synchronous(term, self._target.place())
+
+        await self._marking.run(mark)
+
+    def ship(self) -> None:
+        """Start shipping the committed entries that wait. The Raft engine calls this, so it only starts a task."""
+        raft, session = self._raft, self._session
+        if not self._idle or raft.role != "leader":
+            return
+        if session is not None and self._is_current(session):
+            if 0 < session.next <= raft.commit_index:
+                self._begin(self._ship_waiting, session)
+        # Once an entry of its own term is committed, a leader knows all entries that earlier leaders have shipped.
+        elif self._now_s() >= self._retry_s and self._replica.journal.term_at(raft.commit_index) == raft.term:
+            self._session = _Session(raft.term, self._replica.machine.synchronous_term)
+            self._begin(self._survey, self._session)
+
+    def _is_current(self, session: _Session) -> bool:
+        terms = self._raft.term, self._replica.machine.synchronous_term
+        return session is self._session and terms == (session.term, session.mode_term) and self._raft.role == "leader"
+
+    def _begin(self, work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]], session: _Session) -> None:
+        task = asyncio.create_task(self._run(work, self._idle.pop(), session))
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    async def _run(
+        self,
+        work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]],
+        worker: StoreWorker,
+        session: _Session,
+    ) -> None:
+        try:
+            await work(worker, session)
+        except StorageError as error:
+            if not self.problem:
+                log_line(logger, logging.WARNING, "payments wait for the backup target", error=str(error))
+            self.problem = str(error)
+            if session is self._session:
+                self._session, self._retry_s = None, self._now_s() + _RETRY_S
+            if isinstance(error, _NoSnapshotError):
+                # Other nodes step in only for overdue applied entries, and none is applied until this is repaired.
+                self._shipping.request_snapshot()
+            if isinstance(error, DamagedFileError):
+                await self._replica.scrubber.check_now(error.name)
+        except Exception as error:  # noqa: BLE001  Any other exception is a bug, and another node should lead.
+            self._raft.fail(error)
+        finally:
+            self._idle.append(worker)
+
+    # ---- finding the end of the target's log
+
+    async def _survey(self, worker: StoreWorker, session: _Session) -> None:
+        journal = self._replica.journal
+        head = await worker.run(partial(self._find_head, self._raft.commit_index))
+        if head is not None and self._is_current(session):
+            self._check_is_own(head)
+            # Only applied entries get into the log's ordinary blocks. A node that has restarted must apply that far
+            # before it can repair the target, which the next step may need.
+            self._raft.gate.note_applied_elsewhere(head.last)
+        start, blocks = await worker.run(self._list)
+        is_safe = await worker.run(partial(self._may_release, session))
+        if not self._is_current(session):
+            return
+        chain = contiguous_blocks(blocks, start)
+        for block in (*chain[-1:], *sorted(blocks, key=lambda block: block.last)[-1:]):
+            self._check_is_own(block)
+        end = chain[-1].last if chain else start
+        if end > self._raft.commit_index:
+            raise StorageError(fork_message(end))
+        if end + 1 < journal.first_index:
+            raise _NoSnapshotError
+        session.next = end + 1
+        if is_safe:
+            self._release(session, first=1, last=end)
+        await self._ship_waiting(worker, session)
+
+    def _check_is_own(self, block: LogBlock) -> None:
+        """Raise StorageError if the block is from another log, as when this cluster runs on old copies of its disks."""
+        journal = self._replica.journal
+        if block.last > self._raft.commit_index or not links_agree(block.after, link_at(journal, block.last)):
+            raise StorageError(fork_message(block.last))
+
+    def _find_head(self, near: int) -> LogBlock | None:
+        return self._target.log().head(near)
+
+    def _list(self) -> tuple[int, list[LogBlock]]:
+        """Return the index of the newest saved state, and the blocks from there on."""
+        start, log = self._newest_state_index(), self._target.log()
+        return start, log.with_tail(log.since(start, is_chained=True), start)
+
+    def _newest_state_index(self) -> int:
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
+        if not states:
+            raise _NoSnapshotError
+        return states[0].index
+
+    # ---- shipping and releasing
+
+    async def _ship_waiting(self, worker: StoreWorker, session: _Session) -> None:
+        journal = self._replica.journal
+        while self._is_current(session) and session.next <= self._raft.commit_index:
+            if session.next < journal.first_index:
+                raise _NoSnapshotError
+            entries = journal.entries(session.next, self._raft.commit_index, bytes_max=READ_BYTES_MAX)
+            session.next = entries[-1].index + 1
+            store = self._target.block_writer(entries, is_tail=True)
+            # Blocks are shipped even after a successor was seen, because it can open sooner with the closing entry.
+            if await worker.run(partial(self._store_and_look, store, session)) and self._is_current(session):
+                self._release(session, first=entries[0].index, last=entries[-1].index)
+
+    def _store_and_look(self, store: Callable[[], LogBlock], session: _Session) -> bool:
+        store()
+        return self._may_release(session)
+
+    def _may_release(self, session: _Session) -> bool:
+        return self._target.succession().may_release(session.mode_term, self._target.place())
+
+    def _release(self, session: _Session, *, first: int, last: int) -> None:
+        session.early[first] = last
+        while session.safe_index + 1 in session.early:
+            session.safe_index = session.early.pop(session.safe_index + 1)
+        # A full target still answers listings, so only progress shows that the problem is over.
+        if session.safe_index > self._raft.applied_index:
+            self.problem = ""
+        self._raft.release(session.safe_index)

@@ -1,0 +1,57 @@
+"""Compares the backup mode that the cluster file asks for with the one in force, and says why payments must wait."""
+
+from typing import Final
+
+from raftpay.config import BackupConfig
+from raftpay.replica.backup_mode import MODE_KEY, SYNCHRONOUS_VERSION
+from raftpay.replica.replica import Replica
+from raftpay.server.protection import Protection
+
+# A leader refuses new writes once an entry has waited this long for the backup target.
+_HELD_S_MAX: Final = 2.0
+
+
+class BackupMode:
+    """Tells the rest of the server about the synchronous backup. `config` is None without a [backup] section."""
+
+    def __init__(self, config: BackupConfig | None, replica: Replica, protection: Protection) -> None:
+        self._raft, self._machine, self._ledger = replica.raft, replica.machine, replica.ledger
+        self._fence, self._tail = protection.fence, protection.tail
+        self._has_lease = config is not None and config.lease_s is not None
+        self._is_in_file = config is not None and config.synchronous
+        # Why the last attempt to begin the mode failed, or "".
+        self.begin_problem = ""
+
+    @property
+    def _is_missing(self) -> bool:
+        """Return whether the mode is wanted but not in force. A successor with a lease inherits the wish."""
+        if not (self._is_in_file or (self._has_lease and MODE_KEY in self._ledger.settings)):
+            return False
+        epoch = self._machine.epoch
+        return epoch.is_open and not epoch.is_copy and not self._machine.synchronous_term
+
+    @property
+    def is_beginning(self) -> bool:
+        """Return whether this node, if it leads, must begin the mode before it takes payments."""
+        return self._is_missing and self._raft.command_version >= SYNCHRONOUS_VERSION
+
+    @property
+    def waits_for_upgrade(self) -> bool:
+        """Return whether the mode is wanted, but payments go on without it because a member does not know it."""
+        return self._is_missing and 0 < self._raft.command_version < SYNCHRONOUS_VERSION
+
+    @property
+    def refusal(self) -> str:
+        """Return why the mode keeps this leader from taking writes and what to do, or "" if it does not."""
+        if self.begin_problem and self.is_beginning:
+            return f"the backup is to be synchronous, and payments begin when it is: {self.begin_problem}"
+        if self._raft.gate.held_s <= _HELD_S_MAX or self._raft.role != "leader":
+            return ""
+        if self._fence is None or self._tail is None:
+            return "the backup is synchronous, but the leader's cluster file has no [backup]. Add it, and restart"
+        if self._fence.is_over:
+            return ""
+        return (
+            "the backup is synchronous, and its target does not take the log. Payments resume when it does: "
+            f"{self._tail.problem or 'it is too slow, or does not answer'}"
+        )

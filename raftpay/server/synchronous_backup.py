@@ -1,0 +1,133 @@
+"""Begins and ends the synchronous backup, and lets one request wait for an asynchronous backup.
+
+A leader whose cluster file asks for the mode begins it with a log entry, and takes no payments before that. Only an
+admin's request ends the mode. A file without the key does not, so one forgotten file cannot weaken the cluster.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from typing import Final
+
+from raftpay.config import ClusterConfig
+from raftpay.errors import LedgerClosedError, ProtocolError, StorageError
+from raftpay.log import log_line
+from raftpay.protocol import Request
+from raftpay.replica.automatic_steps import BY
+from raftpay.replica.backup_mode import begin_event, end_event
+from raftpay.replica.replica import Replica
+from raftpay.server.backup_mode import BackupMode
+from raftpay.server.calls import UNAVAILABLE, Call
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.protection import FencePort, Protection, TailPort
+from raftpay.server.reads import LinearizableReads
+from raftpay.server.requests import check_single_request
+from raftpay.storage.background import pause
+
+logger = logging.getLogger("raftpay.node")
+
+_RETRY_S: Final = 0.2
+# A new leader tries the target for this many seconds before it asks another node to lead.
+_LEADS_S_MIN: Final = 4
+
+
+class SynchronousBackupOperations:
+    """Keeps the mode as it is wanted, and implements `end_synchronous_backup` and `wait_for_backup`."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replica: Replica,
+        mode: BackupMode,
+        group_commit: GroupCommit,
+        reads: LinearizableReads,
+        *,
+        protection: Protection,
+    ) -> None:
+        self._config, self._raft, self._machine = config, replica.raft, replica.machine
+        self._mode, self._group_commit, self._reads = mode, group_commit, reads
+        self._fence, self._tail = protection.fence, protection.tail
+        self._beginning: asyncio.Task[None] | None = None
+        self._led_s = 0
+        # The calls that wait for the next round of `_answer_waiting`, and the task that runs those rounds.
+        self._waiting: list[Call] = []
+        self._answering: asyncio.Task[None] | None = None
+        self._raft.health.on_second.append(self._on_second)
+
+    async def stop(self) -> None:
+        tasks = [task for task in (self._beginning, self._answering) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # ---- the mode
+
+    def _on_second(self) -> None:
+        self._led_s = self._led_s + 1 if self._raft.role == "leader" else 0
+        if self._tail is not None and self._must_begin() and (self._beginning is None or self._beginning.done()):
+            self._beginning = asyncio.create_task(self._begin(self._tail))
+        if self._machine.synchronous_term and (why := self._mode.refusal):
+            self._group_commit.refuse_queued(LedgerClosedError(f"nothing was written: {why}"))
+            if self._led_s > _LEADS_S_MIN:
+                self._raft.cannot_serve("the backup target does not take this node's entries")
+
+    def _must_begin(self) -> bool:
+        return self._raft.is_ready and self._mode.is_beginning
+
+    async def _begin(self, tail: TailPort) -> None:
+        while self._must_begin():
+            term = self._raft.term
+            try:
+                await tail.mark_target(term)
+            except StorageError as error:
+                self._mode.begin_problem = str(error)
+            else:
+                self._mode.begin_problem = ""
+                if self._must_begin() and self._raft.term == term and self._raft.applied_index == self._raft.last_index:
+                    log_line(logger, logging.INFO, "the backup becomes synchronous")
+                    event = begin_event(BY, epoch_number=self._machine.epoch.number, term=term)
+                    self._group_commit.proposer.propose_audit_events([event], then=self._group_commit.flush_soon)
+            await pause(_RETRY_S)
+
+    def end(self, call: Call, _: Request) -> None:
+        if self._config.backup is not None and self._config.backup.synchronous:
+            raise ProtocolError(
+                "the leader's cluster file has `synchronous = true`, so the mode would begin again. Remove that line "
+                "from every node's file, restart the nodes one by one, and run this again"
+            )
+        act = check_single_request(end_event(call.caller.recorded_name), "`raftpay backup synchronous --end`")
+        self._group_commit.submit(call, act, is_single=True)
+
+    # ---- waiting for one request
+
+    def wait_for_backup(self, call: Call, _: Request) -> None:
+        if self._fence is None or self._machine.epoch.is_copy:
+            raise ProtocolError("this cluster makes no backup: it is a test copy, or its leader's file has no [backup]")
+        # The read barrier makes sure that this node has applied every write that was acknowledged before the call.
+        self._reads.submit(call, self._enqueue(call, self._fence))
+
+    def _enqueue(self, call: Call, fence: FencePort) -> Iterator[None]:
+        yield from ()
+        if self._raft.gate.passed_index >= self._raft.applied_index:
+            call.answer(self._raft.applied_index)
+            return
+        self._waiting.append(call)
+        if self._answering is None or self._answering.done():
+            self._answering = asyncio.create_task(self._answer_waiting(fence))
+
+    async def _answer_waiting(self, fence: FencePort) -> None:
+        timeout_s = self._config.limits.request_timeout_s
+        while self._waiting:
+            calls, self._waiting, index, problem = self._waiting, [], self._raft.applied_index, ""
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await fence.wait_until_backed_up(index)
+            except TimeoutError:
+                problem = f"the backup target has not taken the log within {timeout_s:g} s: see `raftpay status`"
+            except StorageError as error:
+                problem = str(error)
+            for call in calls:
+                if problem:
+                    call.refuse(UNAVAILABLE, problem)
+                else:
+                    call.answer(index)

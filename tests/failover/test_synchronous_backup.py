@@ -1,0 +1,285 @@
+"""With a synchronous backup nothing is shown before it is in the target, so a successor loses nothing."""
+
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftpay.analytics.export import node_source
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, place_of
+from raftpay.client import AsyncClient
+from raftpay.errors import OutcomeUnknown, Rejected, StorageError
+from raftpay.failover import fence, standby, takeover
+from raftpay.health.conditions import evidence_in
+from raftpay.ledger import Transfer
+from raftpay.server import backup_mode
+from raftpay.server.node import HOLD_VARIABLE, Node
+from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
+from tests.failover.test_standby import has, pay
+from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
+from tests.server.test_recovery_operations import RunCluster, restored, running, target
+
+__all__ = ["target"]
+
+pytestmark = pytest.mark.long
+
+# This makes the target refuse every object whose name contains the text. None makes it accept all objects again.
+Refuse = Callable[[str | None], None]
+
+
+@pytest.fixture(autouse=True)
+def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(standby, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(fence, "_INTERVAL_S", 0.05)
+    monkeypatch.setattr(takeover, "_SILENCE_S", 0.0)
+    monkeypatch.setattr(backup_mode, "_HELD_S_MAX", 0.5)
+
+
+@pytest.fixture
+def refuse(monkeypatch: pytest.MonkeyPatch) -> Refuse:
+    refused: list[str | None] = [None]
+    put_new = FolderStore.put_new
+
+    def put_unless_refused(store: FolderStore, name: str, data: bytes) -> bool:
+        if refused[-1] is not None and refused[-1] in name:
+            raise StorageError("the target is full")
+        return put_new(store, name, data)
+
+    monkeypatch.setattr(FolderStore, "put_new", put_unless_refused)
+    return refused.append
+
+
+def synchronous(target: Path, lease_s: float = 2) -> str:
+    return f"{RAFT}{backup_to(target)}lease_s = {lease_s}\nsynchronous = true\n"
+
+
+async def live_leader(cluster: Cluster) -> Node:
+    def live() -> list[Node]:
+        nodes = cluster.nodes.values()
+        return [one for one in nodes if one.raft.is_ready and one.service.lifecycle.state.value == "live"]
+
+    await until(live)
+    return live()[0]
+
+
+async def paying(cluster: Cluster, target: Path) -> tuple[Node, Client]:
+    await live_leader(cluster)
+    return await begun(cluster, target)
+
+
+async def restart(cluster: Cluster, **backup: object) -> None:
+    """Restart all nodes with these changes to [backup], or without that section if none is given."""
+    await close_all(cluster)
+    cluster.config = replace(cluster.config, backup=replace(cluster.config.backup, **backup) if backup else None)
+    await cluster.start()
+
+
+async def opened(cluster: Cluster, method: str, *params: object) -> Node:
+    """Repeat the request, as a client does while the old cluster's lease runs."""
+    leader = await cluster.leader()
+    client = await cluster.client(leader)
+    while (await client.response(client.send(method, *params))).error is not None:
+        continue
+    return leader
+
+
+@pytest.mark.medium
+def test_nothing_shows_a_payment_until_the_target_has_it(run_cluster: RunCluster, target: Path, refuse: Refuse) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target, lease_s=60)) as cluster:
+            leader, client = await paying(cluster, target)
+            refuse("log-")
+            held = client.send_transfers(Transfer("held", "alice", "bob", 1))
+            await refusal(cluster, "the target is full")
+            # This entry makes each journal record that the one before it is committed.
+            leader.service.group_commit.proposer.propose([])
+            await until(
+                lambda: all(node.raft.commit_index == leader.raft.last_index for node in cluster.nodes.values())
+            )
+
+            status = leader.service.reporter.status(leader.service.group_commit.refusal)
+            assert "Payments resume when it does" in evidence_in(status)["payments_refused"]
+            code, why = await client.refusal_of(client.send_transfers(Transfer("late", "alice", "bob", 1)))
+            assert (code, "nothing was written" in why) == ("unavailable", True)
+            for node in cluster.nodes.values():
+                reader = await cluster.client(node)
+                assert await reader.call("lookup_transfers", ["held"]) == [None]
+                assert await reader.call("lookup_transfers", ["held"], "local") == [None]
+                for known in (status, None):
+                    with node_source(node.node_config.data, known) as source:
+                        assert source.until <= leader.replica.ledger.time + 1
+
+            refuse(None)
+            assert (await client.result(held))[1] == b"\0"
+            await until(lambda: all(has(node, "held") for node in cluster.nodes.values()))
+
+    run_scenario(scenario)
+
+
+def test_a_promotion_without_accepting_a_loss_keeps_the_lineage(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, refuse: Refuse
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as old:
+            _, client = await paying(old, target)
+            settings = f'{RAFT}{backup_to(target)}lease_s = 2\n[standby]\nsource = "{target.as_uri()}"\n'
+            async with running(restored(target, tmp_path / "standby", settings)) as new:
+                refuse(".2/")
+                await pay(client, "only-in-the-tail")
+                await close_all(old)
+                refuse(None)
+
+                await opened(new, "take_over", False)
+
+                leader = await live_leader(new)
+                assert (has(leader, "only-in-the-tail"), leader.replica.machine.epoch.lineage) == (True, 0)
+                assert leader.replica.machine.synchronous_term, "the mode is inherited without the key"
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("case", ["whole", "too early", "a copy of the target"])
+def test_a_restore_keeps_the_lineage_only_if_it_has_the_end_of_the_real_target(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, case: str
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as old:
+            _, client = await paying(old, target)
+            if case == "too early":
+                new = restored(target, tmp_path / "new", synchronous(target))
+            await pay(client, "t1")
+        source = shutil.copytree(target, tmp_path / "copy") if case == "a copy of the target" else target
+        if case != "too early":
+            new = restored(source, tmp_path / "new", synchronous(source))
+        async with running(new):
+            leader = await opened(new, "open_books")
+            assert leader.replica.machine.epoch.lineage == (0 if case == "whole" else leader.raft.bootstrap_id)
+            assert has(leader, "t1") == (case != "too early")
+
+    run_scenario(scenario)
+
+
+def test_only_an_admin_ends_the_mode(run_cluster: RunCluster, target: Path) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as cluster:
+            _, client = await paying(cluster, target)
+            assert "Remove that line" in (await client.refusal("end_synchronous_backup"))[1]
+            with_backup = cluster.config
+
+            await restart(cluster)
+            await refusal(cluster, "has no [backup]")
+
+            cluster.config = with_backup
+            await restart(cluster, synchronous=False)
+            leader = await live_leader(cluster)
+            assert leader.replica.machine.synchronous_term
+            await (await cluster.client(leader)).call("end_synchronous_backup")
+            index = leader.raft.applied_index
+            await until(lambda: all(node.raft.snapshot_index >= index for node in cluster.nodes.values()))
+
+            await restart(cluster)
+            assert await is_paid(await cluster.client(await live_leader(cluster)), "t1")
+
+    run_scenario(scenario)
+
+
+def test_another_target_counts_only_once_an_operator_says_so(
+    run_cluster: RunCluster, target: Path, tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as cluster:
+            leader, client = await paying(cluster, target)
+            await pay(client, "t1")
+            (other := tmp_path / "other").mkdir()
+            await restart(cluster, target=other.as_uri())
+            await refusal(cluster, "not the target in which the backup became synchronous")
+
+            store = FolderStore(other)
+            SuccessorRecord(store, "test", leader.raft.bootstrap_id).mark_synchronous(ANY_TERM, place_of(store, ""))
+
+            await pay(await cluster.client(await live_leader(cluster)), "t2")
+        async with running(restored(other, tmp_path / "new")) as new:
+            assert has(await new.leader(), "t1", "t2")
+
+    run_scenario(scenario)
+
+
+def test_a_leader_ships_a_lost_snapshot_itself_if_no_follower_does(run_cluster: RunCluster, target: Path) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target, lease_s=60)) as cluster:
+            old, _ = await paying(cluster, target)
+            first, second = sorted(await cluster.followers(), key=lambda node: node.name)
+            for node in (old, first):
+                await node.shipping.stop()
+            shutil.rmtree(target / "states")
+
+            await old.raft.hand_over_to(second.name)
+
+            await until(lambda: second.raft.is_ready)
+            assert BackupRepository(FolderStore(target)).states()
+
+    run_scenario(scenario)
+
+
+def test_the_mode_waits_for_the_end_of_an_upgrade(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(HOLD_VARIABLE, "0.4.0")
+
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as cluster:
+            leader, client = await paying(cluster, target)
+            status = leader.service.reporter.status()
+            assert (status.is_synchronous, bool(evidence_in(status)["backup_not_synchronous"])) == (False, True)
+
+            await client.call("finish_upgrade")
+
+            await until(lambda: all(node.service.reporter.status().is_synchronous for node in cluster.nodes.values()))
+
+    run_scenario(scenario)
+
+
+def test_a_short_silence_needs_a_synchronous_backup(run_cluster: RunCluster, target: Path, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as old:
+            await begun(old, target)
+            async with running(restored(target, tmp_path / "new", f'[standby]\nsource = "{target.as_uri()}"\n')) as new:
+                client = await new.client(await new.leader())
+                assert "expected at least 20" in (await client.refusal("arm_standby", 6.0))[1]
+
+    run_scenario(scenario)
+
+
+def test_one_request_waits_for_an_asynchronous_backup(run_cluster: RunCluster, target: Path, refuse: Refuse) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\ninterval_s = 2\n') as cluster:
+            leader, _ = await begun(cluster, target)
+            async with AsyncClient(cluster.config.client_addresses) as client:
+                refuse("log-")
+                with pytest.raises(OutcomeUnknown, match="not known to be in the backup"):
+                    await client.create_transfer(
+                        Transfer("t1", "alice", "bob", 1), wait_for_backup=True, deadline_s=0.5
+                    )
+                refuse(None)
+
+                again = await client.create_transfer(Transfer("t1", "alice", "bob", 1), wait_for_backup=True)
+
+                assert again.result.wire_name == "exists"
+                assert BackupRepository(FolderStore(target)).history("test").end >= leader.raft.applied_index
+
+    run_scenario(scenario)
+
+
+def test_waiting_for_a_backup_that_does_not_exist_does_not_deny_the_payment(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await (await cluster.client(await cluster.leader())).create_accounts("alice", "bob")
+            with pytest.raises(OutcomeUnknown, match="makes no backup") as raised:
+                await client.create_transfer(Transfer("t1", "alice", "bob", 1), wait_for_backup=True)
+            assert isinstance(raised.value.__cause__, Rejected)
+
+    run_scenario(scenario)
