@@ -54,6 +54,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option("--faults", default="all", callback=_kinds, metavar="KINDS", help=f"all, none or: {', '.join(KINDS)}.")
 @click.option("--only", callback=_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none.")
 @click.option("--no-spares", is_flag=True, help="Never add a spare to the cluster, as a quarter of the seeds do.")
+@click.option("--synchronous", is_flag=True, help="Give every run a synchronous backup.")
 @click.option("--trace", is_flag=True, help="Print every event of the run to stderr.")
 @pass_settings
 def sim(
@@ -68,6 +69,7 @@ def sim(
     faults: tuple[str, ...],
     only: tuple[int, ...] | None,
     no_spares: bool,
+    synchronous: bool,
     trace: bool,
 ) -> int:
     """Simulate a cluster under faults, from a seed.
@@ -79,7 +81,7 @@ def sim(
     is simulated.
     """
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
-    like = SimPlan(first, int(nodes), requests, faults, only, spares=not no_spares)
+    like = SimPlan(first, int(nodes), requests, faults, only, spares=not no_spares, is_synchronous=synchronous)
     if seconds is not None:
         tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
     elif seeds > 1:

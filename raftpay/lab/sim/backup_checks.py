@@ -32,6 +32,7 @@ from raftpay.lab.sim.object_store import EVERYONE
 from raftpay.lab.sim.settings import client_address
 from raftpay.ledger.types import Account
 from raftpay.protocol import NodeStatus
+from raftpay.replica.epochs import Epoch
 
 # These three deadlines are the ones that docs/operate/backups.md promises.
 REPORTED_S: Final = 60.0
@@ -221,7 +222,7 @@ class RestoreTrial:
         self._operator = program_for(self._first.world, "127.0.0.4:1", self._names, self._rng)
         self._operator.begin(self._try_out)
 
-    def _opening(self, _time: int) -> None:
+    def _opening(self, _time: int, _epoch: Epoch) -> None:
         if not self._is_copy:
             raise self._trace.violated("a test restore leaves production alone", "it opens, and is not a copy")
 

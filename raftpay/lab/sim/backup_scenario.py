@@ -2,8 +2,8 @@
 
 If the first cluster survives the run, its ledger is finally restored from what the backup store held at a random
 moment, as if all nodes had been lost then. These rules must hold:
-1. The restored ledger has every entry that a node reported as backed up, unless the store lost objects. It has no entry
-   that was never committed.
+1. The restored ledger has every entry that a node reported as backed up or applied in synchronous mode, unless the
+   store lost objects. It has no entry that was never committed.
 2. Each entry gives the same results as on the nodes, and the restored ledger matches a replay of the log.
 3. `raftpay reconcile` lists exactly the transfers that the restored ledger lacks.
 4. With a lease, all missing transfers were acknowledged within one lease period, unless the store lost objects.
@@ -11,6 +11,7 @@ moment, as if all nodes had been lost then. These rules must hold:
 
 import math
 import random
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -36,6 +37,7 @@ from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.comparison import compare_transfers
+from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import ReplicaParts
 
 # This fraction of all runs has a backup.
@@ -49,6 +51,7 @@ HEALTHIER_WEIGHT: Final = 24
 SHIPPER: Final = "the node that ships"
 # These are the name prefixes of each kind of object in the backup store.
 BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES = "log-", "states/", "snapshots-", "history/", "end-"
+_NEVER_LOST: Final = re.compile(r"/heir$|/synchronous-|\.tail/")
 _CUTS: Final = (
     StoreCondition.AWAY,
     StoreCondition.GATEWAY,
@@ -95,6 +98,7 @@ class BackupScenario:
 
     ending: ScenarioEnding = ScenarioEnding.KEPT
     lease_s: float | None = None
+    is_synchronous: bool = False
     # The odds of a healthy backup store against each kind of failure, or 0 for no random failures.
     healthy_weight: int = 0
     # How the backup store answers the nodes that are cut off from it.
@@ -131,19 +135,20 @@ class BackupScenario:
         return self.ending in (ScenarioEnding.PROMOTION, ScenarioEnding.RESTORE)
 
 
-def draw_scenario(seed: int) -> BackupScenario | None:
-    """Draw the backup scenario for this seed, or return None if the run has no backup."""
+def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario | None:
+    """Draw the backup scenario for this seed, or return None if the run has no backup. A synchronous run has one."""
     rng = random.Random(f"backup {seed}")
-    if rng.random() >= BACKUP_SHARE:
+    if rng.random() >= BACKUP_SHARE and not is_synchronous:
         return None
     (ending,) = rng.choices([*ScenarioEnding], weights=[9, 4, 5, 2])
     is_kept = ending is ScenarioEnding.KEPT
-    lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) else None
+    lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) or is_synchronous else None
     # A successor learns of the lease from the lease object or from the saved states, so never lose both kinds.
     kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
     return BackupScenario(
         ending=ending,
         lease_s=lease_s,
+        is_synchronous=is_synchronous,
         healthy_weight=HEALTHY_WEIGHT if is_kept and lease_s is None else HEALTHIER_WEIGHT,
         cut=rng.choice(_CUTS),
         losses=tuple((rng.uniform(2.0, 12.0), rng.choice(kinds)) for _ in range(rng.choice([0, 0, 1, 3]))),
@@ -179,8 +184,8 @@ class BackupSite:
     knock: Callable[[str], bool | None] = lambda _address: None
     # Is called with the index of the last entry that a node has reported as backed up.
     on_shipped: Callable[[int], None] = lambda _index: None
-    # Is called with the ledger's time when a leader proposes to open a closed ledger.
-    on_open: Callable[[int], None] = lambda _time: None
+    # Is called with the ledger's time and the new epoch when a leader proposes to open a closed ledger.
+    on_open: Callable[[int, Epoch], None] = lambda _time, _epoch: None
     # Whether the nodes judge the backup's age by their own wall clocks, which may be wrong.
     has_own_clocks: bool = False
     # How a pause freezes this cluster's machines, or None if it stops only their processes.
@@ -209,7 +214,9 @@ class SimBackup:
         self._routes: list[StoreRoute] = []
         self._is_over = False
         self.objects, self.route = self._buckets[TARGET], self.new_route()
-        self.config = BackupConfig(TARGET, lease_s=self.scenario.lease_s, interval_s=INTERVAL_S)
+        self.config = BackupConfig(
+            TARGET, lease_s=self.scenario.lease_s, interval_s=INTERVAL_S, synchronous=self.scenario.is_synchronous
+        )
         # Whether the store has lost an object that a restore may need.
         # The highest log index that any node has reported as backed up.
         self.shipped_index, self.has_lost = 0, False
@@ -244,8 +251,8 @@ class SimBackup:
 
     def lose(self, kind: str) -> None:
         """Delete a random one, the newest or all of the objects with this prefix, but never the record of a
-        successor."""
-        names = [name for name in self.objects if name.startswith(kind) and not name.endswith("/heir")]
+        successor. A synchronous backup also relies on the store to keep its marker and its tail."""
+        names = [name for name in self.objects if name.startswith(kind) and not _NEVER_LOST.search(name)]
         if names and not self._is_over:
             lost = names if kind == LEASES else self._rng.choice([[self._rng.choice(names)], names[-1:], names])
             self._invariants.trace.note("the target loses", len(lost), kind)
@@ -265,7 +272,8 @@ class SimBackup:
 
     def _lose_all(self) -> None:
         self._lost_s = min(self._lost_s, self._schedule.now_s)
-        self._left = self._left or (dict(self.objects), None if self.has_lost else self.shipped_index)
+        promised = max(self.shipped_index, self._invariants.synchronous.promised_max)
+        self._left = self._left or (dict(self.objects), None if self.has_lost else promised)
 
     @contextmanager
     def restored(self) -> Iterator[Ledger | None]:

@@ -13,7 +13,7 @@ returns afterwards. Payers know both clusters, and one straggler knows only the 
 4. A corrupted standby ledger is noticed.
 5. The successor obeys every rule of a normal cluster, serving the same payers.
 
-armed_standby.py covers a standby that promotes itself.
+armed_standby.py covers a standby that promotes itself, and synchronous_checks.py a backup that must lose nothing.
 """
 
 import asyncio
@@ -41,7 +41,9 @@ from raftpay.ledger.audit import AuditRecord
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.types import Account
 from raftpay.protocol import EpochInfo
+from raftpay.protocol.ledger_state import LedgerState
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
+from raftpay.replica.epochs import Epoch
 
 NODES: Final = 3
 FILLED_S: Final = 1.5
@@ -102,10 +104,19 @@ class SimStandby:
         return [client_address(name) for name in self.names]
 
     @property
+    def freezes_first(self) -> bool:
+        """Return whether the primary ends with entries that it never applies, as a synchronous one does."""
+        return self.is_used and self._scenario.is_synchronous
+
+    @property
     def waits_s(self) -> float:
         """Return how much longer the successor may take to open than a normal cluster takes to recover."""
         scenario, lease_s = self._scenario, self._scenario.lease_s or 0.0
-        waits_s = scenario.noticed_s + lease_s + CLOSING_S + 2 * BACK_S[1] if scenario.accepts_loss else 0.0
+        waits_s = (
+            scenario.noticed_s + lease_s + CLOSING_S + 2 * BACK_S[1]
+            if scenario.accepts_loss or scenario.is_synchronous
+            else 0.0
+        )
         waits_s += 3 * QUIET_PERIOD_S * scenario.is_armed
         if self.is_used and (self.is_restored or self._backup.has_lost or self._advised_s is not None):
             return waits_s + WAIT_TIMEOUT_S + SILENCE_S + lease_s
@@ -235,7 +246,8 @@ class SimStandby:
     def _strike(self) -> None:
         """Start the disaster or the planned switchover, as soon as the successor is ready for it."""
         is_ready = self._backup.shipped_index > BOOTSTRAP_INDEX if self.is_restored else self.cluster is not None
-        if not is_ready or self._is_wrong:
+        is_beginning = self._scenario.is_synchronous and not self._first.world.invariants.synchronous.promised_max
+        if not is_ready or is_beginning or self._is_wrong:
             self._schedule.after(RETRY_S, self._strike)
             return
         scenario, world = self._scenario, self._first.world
@@ -288,9 +300,19 @@ class SimStandby:
                 await self._programs[1].client.create_accounts([Account(f"s{number}", "EUR")], deadline_s=STRAGGLER_S)
             await asyncio.sleep(STRAGGLER_S)
 
-    def _opening(self, time: int) -> None:
+    def _opening(self, time: int, epoch: Epoch) -> None:
         self._first.world.history.close(time)
-        self._client_history.has_lost_writes = self._scenario.accepts_loss or self.is_restored
+        if not self._scenario.is_synchronous:
+            self._client_history.has_lost_writes = self._scenario.accepts_loss or self.is_restored
+            return
+        keeps_lineage = epoch.lineage == 0
+        # Until it opens, a restored ledger has a lineage of its own, so its readers may have been told of a loss.
+        self._client_history.has_lost_writes = self.is_restored
+        # A restore may stop at a gap, or come before the last blocks. Then it must begin a new lineage.
+        if not self.is_restored and not keeps_lineage:
+            raise self._trace.violated("a synchronous failover keeps the lineage", f"the standby opens with {epoch}")
+        if keeps_lineage or not self._backup.has_lost:
+            self._first.world.invariants.synchronous.note_opened(epoch.index, keeps_lineage=keeps_lineage)
 
     async def _succeed(self) -> None:
         client = self._programs[0].client
@@ -300,7 +322,8 @@ class SimStandby:
                 if self.is_restored:
                     await client.open_books(replaces=self._replaces, deadline_s=1.0)
                 elif self.unattended.needs_operator:
-                    await client.take_over(accepts_loss=self._scenario.accepts_loss, deadline_s=1.0)
+                    accepts_loss = self._scenario.accepts_loss and not self._scenario.is_synchronous
+                    await client.take_over(accepts_loss=accepts_loss, deadline_s=1.0)
                 elif (await client.status(deadline_s=1.0)).standing != "live":
                     await asyncio.sleep(RETRY_S)
                     continue
@@ -346,9 +369,12 @@ class SimStandby:
         if self.cluster is None:
             return []
         processes = [member.process for member in self._first.present()]
-        is_open = any(
-            process is not None and process.is_open and process.replica.machine.epoch.is_open for process in processes
-        )
+        running = [process for process in processes if process is not None and process.is_open]
+        if self.freezes_first:
+            leaders = [one.node.service.lifecycle for one in running if one.raft.role == "leader"]
+            is_open = any(one.state is not LedgerState.CLOSED and not one.is_empty for one in leaders)
+        else:
+            is_open = any(process.replica.machine.epoch.is_open for process in running)
         return ["the first cluster: its ledger is open"] * is_open + self.cluster.unrepaired()
 
     def check(self, first: Ledger) -> tuple[Ledger, set[str]]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from raftpay.lab.sim.instrumented_parts import WatchedJournal
+from raftpay.lab.sim.synchronous_checks import SynchronousChecker
 from raftpay.lab.sim.trace import RunCounts, SimTrace
 from raftpay.ledger.records import Results
 from raftpay.raft.configurations import BOOTSTRAP_INDEX, Members, decode_members
@@ -106,6 +107,10 @@ class RaftInvariants:
     restored_digests: dict[int, str] = field(default_factory=dict)
     # Is called with the leader's name and the new members whenever a leader logs a membership change.
     on_change: Callable[[str, Members], None] = lambda leader, members: None
+    synchronous: SynchronousChecker = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.synchronous = SynchronousChecker(self.trace)
 
     # ---- checks of log appends and truncations
 

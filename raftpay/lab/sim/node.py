@@ -259,7 +259,7 @@ class SimNode:
                 self.world.invariants.trace, self, command, self._true_ns(), suspended_s=process.loop.suspended_s
             )
         elif after.is_open and not epoch.is_open:
-            self.world.site.on_open(process.replica.ledger.time)
+            self.world.site.on_open(process.replica.ledger.time, after)
 
     def _make_node(self, process: SimProcess) -> Node:
         """Build the product's real `Node`, with its requests and answers recorded in the history."""

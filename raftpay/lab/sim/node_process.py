@@ -71,6 +71,8 @@ class WatchedMachine(LedgerStateMachine):
         return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)
 
     def apply(self, index: int, payload: bytes) -> list[Results]:
+        if self._process.is_open:
+            self._invariants.synchronous.note_applied(index, is_synchronous=self.synchronous_term > 0)
         results = super().apply(index, payload)
         self._invariants.applied(self._process, index, payload, results)
         return results

@@ -68,6 +68,8 @@ class SimPlan:
     spares: bool = False
     # Tests whose seeds were chosen without card requests set this to False.
     may_use_cards: bool = True
+    # Whether the scenario that the seed draws has a synchronous backup.
+    is_synchronous: bool = False
 
     def command(self) -> str:
         """Return the `raftpay sim` command line that reproduces this run."""
@@ -78,6 +80,8 @@ class SimPlan:
             parts.append(f"--only {','.join(map(str, self.only)) or 'none'}")
         if not self.spares and spares.draw_layout(self.seed, self.nodes).spares:
             parts.append("--no-spares")
+        if self.is_synchronous:
+            parts.append("--synchronous")
         return " ".join(parts)
 
 
@@ -130,9 +134,8 @@ class Simulation:
         )
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)
-        self.backup = SimBackup(
-            run.seed, run.scenario or draw_scenario(run.seed), self.schedule, self.invariants, settings.replica.sizes
-        )
+        scenario = run.scenario or draw_scenario(run.seed, is_synchronous=run.is_synchronous)
+        self.backup = SimBackup(run.seed, scenario, self.schedule, self.invariants, settings.replica.sizes)
         if self.backup.scenario.has_standby:
             settings = settings.with_long_log()
         world = SimWorld(
@@ -322,11 +325,11 @@ class Simulation:
                 raise self.trace.violated("liveness", f"the reader of changes is stuck: {self.cluster.states()}")
 
     def _is_caught_up(self) -> bool:
-        return self.cluster.is_caught_up() and self.standby.is_caught_up()
+        return (self.standby.freezes_first or self.cluster.is_caught_up()) and self.standby.is_caught_up()
 
     def _unrepaired(self) -> list[str]:
         """Describe the damage on either cluster that has not been repaired or noticed yet."""
-        return self.cluster.unrepaired() + self.standby.unrepaired()
+        return ([] if self.standby.freezes_first else self.cluster.unrepaired()) + self.standby.unrepaired()
 
     def _compare(self) -> None:
         """Replay the committed log, and check every node's ledger, every answer and the backup against the result."""
@@ -336,7 +339,8 @@ class Simulation:
             if restored is not None:
                 self.backup.check_missing(ledger, restored)
                 self.backup.check_lease(self.history, restored.time)
-        self.cluster.check_ledgers(digest)
+        if not self.standby.freezes_first:
+            self.cluster.check_ledgers(digest)
         ledger, lost = self.standby.check(ledger)
         self.workload.client_history.check(ledger, lost)
         if self.workload.cards is not None:

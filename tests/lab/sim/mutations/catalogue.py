@@ -3,7 +3,18 @@
 from typing import Final
 
 from raftpay.raft.invariants import NodeInvariants
-from tests.lab.sim.mutations import backups, clients, disk, leadership, members, replication, scrub, snapshots, standbys
+from tests.lab.sim.mutations import (
+    backups,
+    clients,
+    disk,
+    leadership,
+    members,
+    replication,
+    scrub,
+    snapshots,
+    standbys,
+    synchronous,
+)
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Skipped
 from tests.lab.sim.mutations.undetectable import UNDETECTABLE
@@ -26,4 +37,5 @@ MUTANTS: Final[tuple[Mutant, ...]] = (
     *clients.MUTANTS,
     *backups.MUTANTS,
     *standbys.MUTANTS,
+    *synchronous.MUTANTS,
 )

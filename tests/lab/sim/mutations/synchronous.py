@@ -1,0 +1,81 @@
+"""Removals: the safeguards by which a synchronous backup loses nothing."""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.backup.catalog import BackupLog, LogBlock
+from raftpay.backup.tail_shipper import TailShipper, _Session
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
+from raftpay.lab.sim.object_store import StoreCondition
+from raftpay.raft.pysyncobj_state import LEADER
+from raftpay.raft.release_gate import ReleaseGate
+from tests.lab.sim.mutations.mutant import Mutant
+from tests.lab.sim.mutations.operators import Around, Instead, Returns
+
+_LOST: Final = "a synchronous backup loses nothing"
+
+
+def scenario(ending: ScenarioEnding, **more: object) -> BackupScenario:
+    return BackupScenario(ending=ending, lease_s=LEASE_S, is_synchronous=True, **more)  # type: ignore[arg-type]
+
+
+def admit_on_followers(admits: Callable[[ReleaseGate, int], bool], gate: ReleaseGate, index: int) -> bool:
+    return admits(gate, index) or gate._state.role != LEADER
+
+
+def ignore_errors(shipper: TailShipper, store: Callable[[], LogBlock], session: _Session) -> bool:
+    try:
+        store()
+    except Exception:  # noqa: BLE001  this is the fault
+        return True
+    return shipper._may_release(session)
+
+
+MUTANTS: Final = (
+    Mutant(
+        "synchronous-gate",
+        "synchronous",
+        "entries are applied without waiting for the target",
+        (Returns(ReleaseGate.admits, True),),
+        faults=("none",),
+        scenario=scenario(ScenarioEnding.PROMOTION),
+        violation=_LOST,
+    ),
+    Mutant(
+        "synchronous-followers",
+        "synchronous",
+        "only the leader waits for the target, so a follower's local reads show more",
+        (Around(ReleaseGate.admits, admit_on_followers),),
+        faults=("none",),
+        scenario=scenario(ScenarioEnding.PROMOTION),
+        violation=_LOST,
+    ),
+    Mutant(
+        "synchronous-failed-write",
+        "synchronous",
+        "a block counts as stored although its request has failed",
+        (Instead(TailShipper._store_and_look, ignore_errors),),
+        faults=("none",),
+        scenario=scenario(ScenarioEnding.PROMOTION, cut=StoreCondition.CONFLICTS),
+        violation=_LOST,
+    ),
+    Mutant(
+        "synchronous-looks-for-a-successor",
+        "synchronous",
+        "a stored block is released although a successor has taken over",
+        (Returns(SuccessorRecord.may_release, True),),
+        faults=("none",),
+        scenario=scenario(ScenarioEnding.PROMOTION),
+        violation=_LOST,
+    ),
+    Mutant(
+        "successor-reads-the-tail",
+        "synchronous",
+        "a promoted standby reads only the ordinary blocks of the log",
+        (Returns(BackupLog.tail, (), within=BackupLog.with_tail),),
+        faults=("none",),
+        scenario=scenario(ScenarioEnding.PROMOTION, is_stopped=True),
+        violation=_LOST,
+    ),
+)
