@@ -44,6 +44,7 @@ from raftpay.lab.drills.system import CUTOFF, DISASTERS
 from raftpay.lab.drills.system.automatic_recovery import drill_cutoff, drill_harmless, drill_unattended
 from raftpay.lab.drills.system.disasters import drill_system
 from raftpay.lab.drills.system.sites import AutomationTimes
+from raftpay.lab.drills.system.synchronous_failover import TIMES, drill_synchronous
 from raftpay.local.cluster import LocalCluster
 from raftpay.protocol.recovery import SILENCE_S_MIN
 from raftpay_cli.command import CliGroup, Duration, pass_settings
@@ -84,7 +85,7 @@ def _time_options(usual: AutomationTimes) -> Callable[[Callable[..., int]], Call
 
 
 def _times(given: Mapping[str, float]) -> AutomationTimes:
-    times = AutomationTimes(**given)
+    times = AutomationTimes(**given, is_synchronous=False)
     if times.silence_s < 2 * times.lease_s:
         raise click.UsageError(f"--silence: found {times.silence_s:g}, expected two leases: {2 * times.lease_s:g}")
     return times
@@ -396,6 +397,8 @@ def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
     is_flag=True,
     help="With a spare and an armed standby: two voters are destroyed, then their site, and nobody types a command.",
 )
+@click.option("--synchronous", is_flag=True, help="With --unattended: two sites are lost in turn, and no payment is.")
+@click.option("--bucket", default="", metavar="URL", help="With --synchronous: back up to this empty s3:// prefix.")
 @_time_options(_QUICK)
 @out_option
 @operator_option
@@ -406,6 +409,8 @@ def system(
     disasters: tuple[str, ...],
     seed: int | None,
     unattended: bool,
+    synchronous: bool,
+    bucket: str,
     out: Path | None,
     **given: float,
 ) -> int:
@@ -422,9 +427,18 @@ def system(
     raftpay drill system site
     raftpay drill system --seed 7
     raftpay drill system --unattended
+    raftpay drill system --unattended --synchronous
     """
     number = random.randrange(10**6) if seed is None else seed
     times = _times(given)
+    if synchronous or bucket:
+        if not (synchronous and unattended) or disasters or times != _QUICK:
+            raise click.UsageError("--synchronous needs --unattended, and no disasters or times. --bucket needs both")
+        if bucket and not bucket.startswith("s3://"):
+            raise click.UsageError(f"--bucket: found {bucket!r}, expected s3://BUCKET/PREFIX")
+        drill_log = DrillLog("system", f"Two sites are lost in turn, and no payment is ({TIMES}; seed {number})")
+        work = partial(drill_synchronous, TIMES, number, drill_log=drill_log, say=say, target=bucket)
+        return _run(settings, drill_log, out, work)
     if CUTOFF in disasters:
         if unattended or len(disasters) > 1:
             raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")

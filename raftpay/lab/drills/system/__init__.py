@@ -3,7 +3,8 @@ recover.
 
 `sites` runs the nodes, gateways and relays, and types the operator's commands. `shop` and `receiver` play the user's
 applications over HTTP. `disasters` has the scenarios, `rehearsal` their shared steps, and `checks` the comparisons.
-`automatic_recovery` drills the same system with a spare node and a standby that promotes itself.
+`automatic_recovery` drills the same system with a spare node and a standby that promotes itself, and
+`synchronous_failover` with a backup that must lose nothing.
 """
 
 from typing import Final

@@ -83,11 +83,19 @@ class PaymentSystem:
 
 
 @contextmanager
-def running_system(folder: Path, drill_log: DrillLog, times: AutomationTimes | None = None) -> Iterator[PaymentSystem]:
-    """Run a payment system in this folder during the context. Without `times`, it has no automatic recovery."""
+def running_system(
+    folder: Path, drill_log: DrillLog, times: AutomationTimes | None = None, bucket: str = ""
+) -> Iterator[PaymentSystem]:
+    """Run a payment system in this folder during the context. Without `times`, it has no automatic recovery.
+
+    The backup goes to the URL `bucket`, or by default into the folder.
+    """
     receiver = WebhookReceiver()
-    with serving(receiver) as url, closing(DrillSites(folder, webhook_url=url, secret=receiver.secret)) as sites:
-        drill_log.cluster_id, drill_log.target = CLUSTER_ID, (folder / "backup").as_uri()
+    with (
+        serving(receiver) as url,
+        closing(DrillSites(folder, webhook_url=url, secret=receiver.secret, bucket=bucket)) as sites,
+    ):
+        drill_log.cluster_id, drill_log.target = CLUSTER_ID, bucket or (folder / "backup").as_uri()
         tokens = sites.build(times), sites.grant(DISPUTES, "--role=payer", "--with=force")
         yield PaymentSystem(sites, receiver, drill_log, tokens=tokens)
 
@@ -158,10 +166,14 @@ class Rehearsal:
         self.notice(self.sites.live, "writes_not_admitted")
         return self.count_loss()
 
+    def missing(self) -> list[SentPayment]:
+        """Return the shop's payments that the live ledger lacks."""
+        return lacking(self.told(), self._transfers())
+
     def count_loss(self) -> list[SentPayment]:
         """Return the shop's payments that the live ledger lacks, and add them to the report's losses."""
         self._has_lost = True
-        lost, drill_log = lacking(self.told(), self._transfers()), self.system.drill_log
+        lost, drill_log = self.missing(), self.system.drill_log
         moving = {line for write in self.told() if write.moves for line in write.lines}
         total = drill_log.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost if line in moving)
         drill_log.at_risk = drill_log.lost = PaymentSums(drill_log.lost.count + len(lost), {CURRENCY: total})

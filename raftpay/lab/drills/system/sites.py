@@ -1,7 +1,8 @@
 """Runs the system drill's two sites on one machine, each with three nodes, a gateway and a relay.
 
 Every process and every operator's command is the real `raftpay` command line. Each site reaches the shared, encrypted
-backup through its own symlink, which a disaster can remove like a network mount.
+backup through its own symlink, which a disaster can remove like a network mount. With a bucket, each site has
+its own proxy instead.
 """
 
 import itertools
@@ -12,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,7 @@ from raftpay.admin.cluster_files import IDENTITY_NAME, KEY_NAME
 from raftpay.backup.repository import open_backups
 from raftpay.errors import LocalClusterError
 from raftpay.lab.drills.cluster_loss import wait_backed_up
+from raftpay.lab.drills.system.bucket_route import BucketRoute
 from raftpay.lab.drills.system.shop import CURRENCY, FEES, FLOAT, SHOP, SUPPLIER, fetch
 from raftpay.lab.drills.verification import NodeReader
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
@@ -48,8 +50,12 @@ class AutomationTimes:
     silence_s: float
     lease_s: float
     replace_after_s: float
+    # A system with a synchronous backup has no spare.
+    is_synchronous: bool = False
 
     def __str__(self) -> str:
+        if self.is_synchronous:
+            return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, synchronous"
         return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, replacement after {self.replace_after_s:g} s"
 
 
@@ -63,14 +69,13 @@ def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s:
     return True
 
 
-def _spawn(words: Sequence[object], folder: Path, output: int) -> subprocess.Popen[str]:
+def _spawn(words: Sequence[object], folder: Path, output: int, environment: Mapping[str, str]) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "raftpay.lab.drills.system.child", str(os.getpid()), *map(str, words)],
         cwd=folder,
         # Drop the variables that would point the commands at the user's own cluster.
-        env={
-            name: value for name, value in os.environ.items() if name not in ("RAFTPAY_CONFIG", "RAFTPAY_CERTIFICATE")
-        },
+        env={name: value for name, value in os.environ.items() if name not in ("RAFTPAY_CONFIG", "RAFTPAY_CERTIFICATE")}
+        | dict(environment),
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
@@ -83,13 +88,15 @@ class DrillSite:
     """One site of the drill, with a cluster, a gateway and a relay. Its ports stay the same when its cluster is
     replaced."""
 
-    def __init__(self, root: Path, name: str, ports: Sequence[int]) -> None:
+    def __init__(self, root: Path, name: str, ports: Sequence[int], bucket: str = "") -> None:
         self.root, self.name = root, name
         self.gateway_port, self.relay_port, *self._ports = ports
         self.addresses = [f"{LOOPBACK}:{port}" for port in self._ports[1::2][: len(_NODES)]]
         self.cluster = LocalCluster(root)
         self._mount = root / f"mount-{name}"
-        self.target = (self._mount / "ledger").as_uri()
+        self.target = bucket or (self._mount / "ledger").as_uri()
+        self.route = BucketRoute() if bucket else None
+        self._environment = {} if self.route is None else self.route.environment
         # The recovery commands that the operator has run at this site, without their options.
         self.commands: list[str] = []
         self.programs: dict[str, subprocess.Popen[str]] = {}
@@ -102,7 +109,9 @@ class DrillSite:
         """
         words = [*command.split(), *map(str, options)]
         self.commands += [command] * is_step
-        with _spawn(["--deadline", SITE_TIMEOUT_S / 2, *words], self.cluster.directory, subprocess.PIPE) as process:
+        with _spawn(
+            ["--deadline", SITE_TIMEOUT_S / 2, *words], self.cluster.directory, subprocess.PIPE, self._environment
+        ) as process:
             try:
                 out, err = process.communicate(timeout=SITE_TIMEOUT_S)
             except subprocess.TimeoutExpired:
@@ -134,7 +143,7 @@ class DrillSite:
             text = text.replace("[cluster]\n", f"[cluster]\nstep_aside = false\n{keys}") + settings
         text = re.sub(f'"{LOOPBACK}:[0-9]+"', lambda _: f'"{LOOPBACK}:{next(ports)}"', text)
         (folder / CONFIG_NAME).write_text(re.sub('"file://.*"', f'"{self.target}"', text))
-        self.cluster = LocalCluster(folder, is_new=bool(settings))
+        self.cluster = LocalCluster(folder, is_new=bool(settings), environment=self._environment)
 
     def restore(self, *options: str) -> None:
         self.run("restore", "--from", self.target, "--identity", IDENTITY_NAME, *options)
@@ -172,6 +181,8 @@ class DrillSite:
         wait_backed_up(backups, CLUSTER_ID, leader.founding_id, index=leader.applied_index)
 
     def mount(self) -> None:
+        if self.route is not None:
+            self.route.is_cut = False
         if not self._mount.exists():
             self._mount.symlink_to("backup")
 
@@ -179,6 +190,8 @@ class DrillSite:
         """Cut this site off from the backup. With `waits`, first wait until everything acknowledged is backed up."""
         if waits:
             self.wait_backed_up()
+        if self.route is not None:
+            self.route.is_cut = True
         self._mount.unlink()
 
     def disks(self) -> list[Path]:
@@ -192,7 +205,7 @@ class DrillSite:
         """Start this site's gateway or relay, unless it has been started already and not killed since."""
         if command not in self.programs:
             with open(self.root / f"{self.name}-{command}.log", "ab") as log:
-                self.programs[command] = _spawn([command, *options], self.root, log.fileno())
+                self.programs[command] = _spawn([command, *options], self.root, log.fileno(), {})
 
     def kill(self, command: str) -> None:
         with self.programs.pop(command) as process:
@@ -212,11 +225,11 @@ class DrillSite:
 class DrillSites:
     """The drill's three sites: `live` takes the payments, `other` runs the standby, and `lab` is for a test copy."""
 
-    def __init__(self, root: Path, *, webhook_url: str, secret: str) -> None:
+    def __init__(self, root: Path, *, webhook_url: str, secret: str, bucket: str = "") -> None:
         self.root, self._webhook_url, self._secret = root, webhook_url, secret
         ports = free_ports(3 * _PORTS)
         self.live, self.other, self.lab = (
-            DrillSite(root, name, ports[number::3]) for number, name in enumerate(("east", "west", "lab"))
+            DrillSite(root, name, ports[number::3], bucket) for number, name in enumerate(("east", "west", "lab"))
         )
         self.addresses = [*self.live.addresses, *self.other.addresses]
         self._tls = root / "east-1" / "tls"
@@ -224,6 +237,8 @@ class DrillSites:
     def close(self) -> None:
         for site in (self.live, self.other, self.lab):
             site.lose()
+            if site.route is not None:
+                site.route.close()
 
     def build(self, times: AutomationTimes | None = None) -> str:
         """Set up both sites as the user guides describe, and return the shop's token."""
@@ -232,6 +247,8 @@ class DrillSites:
         settings = f'{_RAFT}[backup]\ntarget = "{first.target}"\nkey = "{KEY_NAME}"\n'
         if times is None:
             first.init("--cluster", CLUSTER_ID, settings=settings)
+        elif times.is_synchronous:
+            first.init("--cluster", CLUSTER_ID, settings=f"{settings}lease_s = {times.lease_s}\nsynchronous = true\n")
         else:
             settings, keys = f"{settings}lease_s = {times.lease_s}\n", f"replace_after_s = {times.replace_after_s}\n"
             first.init("--cluster", CLUSTER_ID, f"--spare={SPARE}={LOOPBACK}", settings=settings, keys=keys)
@@ -250,18 +267,28 @@ class DrillSites:
         self.clone(self.other)
         self.start_programs(self.other)
         if times is not None:
-            self.other.run("standby arm", f"--silence={times.silence_s}", "--admit")
-            if not wait_until(self.is_armed):
-                raise LocalClusterError(f"the spare or the standby is not ready: see the logs in {self.root}")
+            self.arm(times)
         first.commands.clear()
         self.other.commands.clear()
         return token
+
+    def arm(self, times: AutomationTimes) -> None:
+        """Arm the standby, and count the operator's commands from then on."""
+        if times.is_synchronous and not wait_until(lambda: self.other.leader().is_synchronous):
+            raise LocalClusterError(f"the standby does not know of a synchronous backup: see the logs in {self.root}")
+        self.other.run("standby arm", f"--silence={times.silence_s}", *([] if times.is_synchronous else ["--admit"]))
+        if not wait_until(self.is_armed):
+            raise LocalClusterError(f"the spare or the standby is not ready: see the logs in {self.root}")
+        self.live.commands.clear()
+        self.other.commands.clear()
 
     def is_armed(self) -> bool:
         """Return whether both the spare node and the standby are ready to take over automatically."""
         leader, following = self.live.leader(), self.other.leader().following
         has_spare = leader.pause is None and any(peer.is_spare and peer.connected for peer in leader.peers)
-        return bool(has_spare and following and following.arming and not following.arming.held_back)
+        return bool(
+            (has_spare or leader.is_synchronous) and following and following.arming and not following.arming.held_back
+        )
 
     def wait_sending(self) -> None:
         if not wait_until(lambda: self.live.is_sending() or self.other.is_sending()):

@@ -37,6 +37,23 @@ def test_holds_go_on_at_the_standby_while_the_primary_is_cut_off(full_drill, tmp
     assert "Reading the old ledger in" in next(tmp_path.glob("*/commands.log")).read_text()
 
 
+def drill_synchronous(folder, *options):
+    words = ["drill", "system", "--unattended", "--synchronous", f"--out={folder}", "--json", *options]
+    done = CliRunner().invoke(root, words)
+
+    report = json.loads(done.stdout)
+    assert [one for one in report["findings"] if not one["is_good"]] == []
+    assert (done.exit_code, [one["kind"] for one in report["strikes"]]) == (0, ["site", "cutoff"])
+
+
+def test_two_sites_are_lost_in_turn_and_no_payment_is(full_drill, tmp_path):
+    drill_synchronous(tmp_path)
+
+
+def test_no_payment_is_lost_with_a_bucket_either(full_drill, tmp_path, bucket):
+    drill_synchronous(tmp_path, f"--bucket={bucket}")
+
+
 def test_the_cutoff_is_not_combined_with_other_disasters():
     done = CliRunner().invoke(root, ["drill", "system", "site", "cutoff"])
 

@@ -1,0 +1,80 @@
+"""Gives one site of the system drill its own route to an S3 server, so that the drill can cut that site off."""
+
+import asyncio
+import os
+import threading
+from functools import partial
+from typing import cast
+from urllib.parse import urlsplit
+
+from raftpay.errors import ConfigError
+from raftpay.local.ports import LOOPBACK, free_ports
+from raftpay.wire.sockets import dial, listen
+
+
+class BucketRoute:
+    """Forwards TCP connections to AWS_ENDPOINT_URL. While `is_cut` is true, it drops all bytes, as a dead link does."""
+
+    def __init__(self) -> None:
+        endpoint = urlsplit(os.environ.get("AWS_ENDPOINT_URL", ""))
+        if endpoint.scheme != "http":
+            raise ConfigError(
+                f"AWS_ENDPOINT_URL: found {endpoint.geturl()!r}, expected the http:// address of a test server, "
+                "because the drill puts a proxy in front of it"
+            )
+        self.server = endpoint.netloc if endpoint.port else f"{endpoint.netloc}:80"
+        self.is_cut = False
+        self.ends: set[_End] = set()
+        address = f"{LOOPBACK}:{free_ports(1)[0]}"
+        self.environment = {"AWS_ENDPOINT_URL": f"http://{address}"}
+        self._loop = asyncio.new_event_loop()
+        self._listener = self._loop.run_until_complete(listen(partial(_End, self), address, key="client"))
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._listener.close()
+        for end in list(self.ends):
+            end.transport.abort()
+        self._loop.run_until_complete(asyncio.sleep(0))
+        self._loop.close()
+
+
+class _End(asyncio.Protocol):
+    """One of the two connections of a forwarded pair. The client's end has no `other` at first, and dials it."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, route: BucketRoute, other: "_End | None" = None) -> None:
+        self._route, self._other = route, other
+        # These bytes have arrived while the other end was being dialled.
+        self._early = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._route.ends.add(self)
+        if self._other is None:
+            self._dialling = asyncio.create_task(self._dial())
+
+    async def _dial(self) -> None:
+        try:
+            self._other = await dial(partial(_End, self._route, self), self._route.server)
+        except OSError:
+            self.transport.close()
+        else:
+            self._other.transport.write(self._early)
+
+    def data_received(self, data: bytes) -> None:
+        if self._route.is_cut:
+            return
+        if self._other is None:
+            self._early += data
+        else:
+            self._other.transport.write(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._route.ends.discard(self)
+        if self._other is not None:
+            self._other.transport.close()
