@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-reads doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -54,6 +54,7 @@ drill: .venv
 drill-system: .venv
 	for disaster in $(DISASTERS); do $(BIN)/raftpay drill system $$disaster || exit 1; done
 	$(BIN)/raftpay drill system --unattended
+	$(BIN)/raftpay drill system --unattended --synchronous
 	for seed in $(SEEDS); do $(BIN)/raftpay drill system --seed $$seed || exit 1; done
 
 # The README's picture: a failover under load, as Firefox shows it.
@@ -99,6 +100,10 @@ bench-history: .venv
 bench-reads: .venv
 	$(BIN)/python -m bench.reads $(if $(BEFORE),--before $(BEFORE))
 
+# What a synchronous backup costs with a target that answers in 20 ms. ARGS='--before TREE' compares with another checkout.
+bench-synchronous: .venv
+	$(BIN)/python -m bench.synchronous $(ARGS)
+
 # The doctor's data, model and table again, as root. Runs in bench-out/doctor are kept: delete them to record new ones.
 doctor: .venv
 	$(BIN)/python -m bench.doctor.training $(ARGS)
@@ -110,6 +115,7 @@ doctor-calm: .venv
 # Fresh seeds on all cores: of the simulator, then of the ledger against its naive model.
 soak: .venv .venv/test
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS)
+	$(BIN)/raftpay sim --for $(SOAK_SECONDS) --synchronous
 	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_model.py
 
 # What unauthenticated clients may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
@@ -136,6 +142,10 @@ judge: .venv .venv/test
 	$(BIN)/python -m tests.payments.pay_judge --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payments.clerk_story --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payments.iso20022.message_story --for $(SOAK_SECONDS)
+
+# The Promela model of a takeover: every interleaving, then a counterexample without each safeguard. It needs a C compiler.
+model: .venv .venv/programs
+	$(BIN)/python -m pytest $(SPREAD) tests/model
 
 # A real Spark computes the trial balance from an export. It needs Java 17; the first run fetches pyspark (500 MB).
 spark: .venv .venv/dev
