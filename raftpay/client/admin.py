@@ -18,14 +18,17 @@ from raftpay.indicators import Samples
 from raftpay.ledger.types import ExtraRight, Right, Step
 from raftpay.protocol import (
     AccessInfo,
+    LossInfo,
     MemberList,
     NodeStatus,
     Opening,
     OpenLedgerRequest,
+    Operation,
     Operations,
     ReadRequest,
     ReplayRequest,
     Request,
+    RequestType,
     Role,
     StateDigest,
 )
@@ -147,6 +150,29 @@ class AdminMethods(ClientCore):
         Raises Rejected while the leader's cluster file has `synchronous = true`.
         """
         await self._ask(Operations.end_synchronous_backup, Request(), deadline_s=deadline_s)
+
+    async def losses(self, **how: Unpack[How]) -> list[LossInfo]:
+        """Return the recoveries that may have lost payments of this ledger, open or closed, oldest first."""
+        return await self._ask(Operations.losses, ReadRequest(), **how)
+
+    async def close_loss(self, bootstrap_id: int, *, deadline_s: float | None = None) -> None:
+        """Record that a loss is reconciled, as `raftpay reconcile --apply` does when nothing is left."""
+        await self._record_loss(Operations.close_loss, rows.ClosedLoss(bootstrap_id), deadline_s)
+
+    async def waive_loss(self, bootstrap_id: int, reason: str, *, deadline_s: float | None = None) -> None:
+        """Close a loss although payments may still be missing. The audit log records `reason`. Safe to repeat."""
+        await self._record_loss(Operations.waive_loss, rows.WaivedLoss(bootstrap_id, reason), deadline_s)
+
+    async def skip_lost(self, bootstrap_id: int, ids: Sequence[str], *, deadline_s: float | None = None) -> None:
+        """Record up to 14 ids of a loss that `raftpay reconcile --apply` is to leave out from now on."""
+        await self._record_loss(Operations.skip_lost, rows.SkippedIds(bootstrap_id, [*ids]), deadline_s)
+
+    async def _record_loss(
+        self, operation: Operation[RequestType, tuple[int, int]], request: RequestType, deadline_s: float | None
+    ) -> None:
+        _, number = await self._ask(operation, request, deadline_s=deadline_s)
+        if number:
+            raise Rejected(f"{operation.name}: the ledger has no room to record more about its losses")
 
     async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
         """Return the access list, in the order in which names were added."""

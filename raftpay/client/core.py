@@ -185,6 +185,7 @@ class ClientCore:
         zone: str = "",
         read: Read = "linearizable",
         lineage: int | None = None,
+        repeats: bool = False,
     ) -> None:
         self._zone = zone
         self._read = read
@@ -204,6 +205,9 @@ class ClientCore:
         self.account_creation: Final = EventCreation(ACCOUNT_EVENTS, *shared)
         self.transfer_creation: Final = EventCreation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
         self.transaction_creation: Final = TransactionCreation(*shared)
+        if repeats:
+            self.transfer_creation.send_as_repeats()
+            self.transaction_creation.send_as_repeats()
         # The administrative actions (method and parameters) that were sent and may have taken effect.
         self._in_doubt: Final = InDoubtIds()
         # The first call creates the session, which ties the client to that call's event loop.

@@ -8,6 +8,8 @@ current request, and in_doubt.py remembers the unanswered attempts of earlier ca
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Final, Generic, Protocol
 
@@ -18,6 +20,7 @@ from raftpay.client.outcomes import TRANSFER_RESULTS, Outcomes, ResultKind, Resu
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
+from raftpay.protocol.replies import REPEAT_SUFFIX
 
 # The time that a request still gets if the call's deadline expired just before it, such as between parts of a list.
 TIME_LEFT_S_MIN: Final = 0.001
@@ -51,8 +54,15 @@ class EventCreation(Generic[Event, ResultKind]):
         self.in_doubt: Final = InDoubtIds()
         self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
         self._batcher: EventBatcher | None = None
+        self._spends_ids = True
         self._encode: Callable[[EventKind[Event, ResultKind], Sequence[Event]], list[EventBatch]] = encode_events
         self._outcomes: Callable[[Sequence[CallResults]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
+
+    def send_as_repeats(self) -> None:
+        """Make every request a repeat, whose refusal is not final. Call this before the first request."""
+        operation = copy(self.kind.operation)
+        operation.name += REPEAT_SUFFIX
+        self.kind, self._spends_ids = replace(self.kind, operation=operation), False
 
     async def create(
         self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
@@ -82,7 +92,7 @@ class EventCreation(Generic[Event, ResultKind]):
         if self.kind.results.unknown_in(outcomes.numbers):
             self.mark_in_doubt(events)
             check_known(self.kind.results, outcomes.numbers)
-        if self.in_doubt:
+        if self.in_doubt and self._spends_ids:
             refused = outcomes.refused()
             self.in_doubt.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
         if self._explain is not None:

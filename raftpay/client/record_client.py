@@ -35,7 +35,7 @@ from raftpay.ledger import (
 from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.rules.transactions import leg_id
 from raftpay.protocol import AccountUpdate, ClosePeriodRequest, OperateRequest, Operation, Operations, ResultNumber
-from raftpay.protocol.replies import RECORDS_SUFFIX, Record, ReturnedRecords
+from raftpay.protocol.replies import RECORDS_SUFFIX, REPEAT_SUFFIX, Record, ReturnedRecords
 from raftpay.wire.rpc import RpcResponse, decode_value
 
 # A ledger record together with the decimals of its currencies, or None if the node returned no record.
@@ -87,7 +87,7 @@ class _RecordBatcher(LingerBatcher):
         return shared
 
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
-        reply = decode_value(_DECODERS[self._method], response.result)
+        reply = decode_value(_DECODERS[self._method.removesuffix(REPEAT_SUFFIX)], response.result)
         items = reply.records.items if reply.records else [None] * count
         receipts = reply.receipts if isinstance(reply, _TransactionReply) else items
         if not len(reply.numbers) == len(items) == len(receipts) == count:

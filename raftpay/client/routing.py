@@ -353,7 +353,7 @@ class RetryState:
             )
             return Rejected(text, code="unsupported")
         # Rename the field from the protocol's "events" to the caller's argument, such as "transfers".
-        field = re.sub("^events", self.method.removeprefix("create_"), error.field)
+        field = re.sub("^events", self.method.removeprefix("create_").partition("+")[0], error.field)
         if isinstance(error.rewind, tuple):
             return CursorLost(text, field=field, rewind_to=error.rewind[0], sequence=error.rewind[1])
         return (CursorLost if error.reason == CursorLost.code else Rejected)(text, code=error.reason, field=field)

@@ -116,6 +116,7 @@ class Client:
         zone: str = "",
         read: Read = "linearizable",
         lineage: int | None = None,
+        repeats: bool = False,
     ) -> None:
         self._client = AsyncClient(
             addresses,
@@ -126,6 +127,7 @@ class Client:
             zone=zone,
             read=read,
             lineage=lineage,
+            repeats=repeats,
         )
         # There is one runner per process id, because a forked child does not inherit threads.
         self._runners: Final[dict[int, LoopRunner]] = {}
@@ -351,6 +353,10 @@ class Client:
     admit_writes = _blocking(AsyncClient.admit_writes)
     end_synchronous_backup = _blocking(AsyncClient.end_synchronous_backup)
     wait_for_backup = _blocking(AsyncClient.wait_for_backup)
+    losses = _blocking(AsyncClient.losses)
+    close_loss = _blocking(AsyncClient.close_loss)
+    waive_loss = _blocking(AsyncClient.waive_loss)
+    skip_lost = _blocking(AsyncClient.skip_lost)
     list_access = _blocking(AsyncClient.list_access)
     add_access = _blocking(AsyncClient.add_access)
     remove_access = _blocking(AsyncClient.remove_access)

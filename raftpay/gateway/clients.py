@@ -58,8 +58,8 @@ class ClientPool:
 
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
         self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
-        # The clients by token and lineage (None for reads), with the least recently used first.
-        self._clients: OrderedDict[tuple[str, int | None], RecordClient] = OrderedDict()
+        # The clients by token, lineage (None for reads) and whether they repeat, the least recently used first.
+        self._clients: OrderedDict[tuple[str, int | None, bool], RecordClient] = OrderedDict()
         # `_uses` counts the requests in progress on each client. A client in `_dropped` is closed after its last
         # request.
         self._uses: dict[RecordClient, int] = {}
@@ -71,26 +71,28 @@ class ClientPool:
         if nodes_ca is None:
             self.logins.accepted.add("")
 
-    def try_get(self, token: str, lineage: int | None) -> RecordClient | None:
+    def try_get(self, token: str, lineage: int | None, *, repeats: bool = False) -> RecordClient | None:
         """Return the cached client for this token and lineage, or None if there is none."""
-        client = self._clients.get((token, lineage))
+        client = self._clients.get((token, lineage, repeats))
         if client is not None:
-            self._clients.move_to_end((token, lineage))
+            self._clients.move_to_end((token, lineage, repeats))
         return client
 
     def reader(self, token: str) -> RecordClient:
         """Return the client for reads with this token, which `logins` must have accepted already."""
         return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
 
-    async def writer(self, token: str, lineage: int, *, reader: RecordClient) -> RecordClient:
+    async def writer(self, token: str, lineage: int, *, reader: RecordClient, repeats: bool) -> RecordClient:
         """Return the client for writes with this token to the given lineage. Raises ProblemError or ClientError."""
-        if client := self.try_get(token, lineage):
+        if client := self.try_get(token, lineage, repeats=repeats):
             return client
         # The nodes would refuse a wrong lineage too, but checking here saves a connection for each made-up number.
         status = await reader.status()
         if state_of(status) is LedgerState.LIVE and status.epoch.lineage != lineage:
             raise restored_problem(lineage)
-        return self.try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
+        return self.try_get(token, lineage, repeats=repeats) or self._keep(
+            token, lineage, self._new(token, lineage, repeats=repeats), repeats=repeats
+        )
 
     def forget(self, token: str) -> None:
         """Drop a token and close its clients, because the nodes no longer accept it."""
@@ -132,19 +134,20 @@ class ClientPool:
         else:
             self._keep(token, None, client)
 
-    def _new(self, token: str, lineage: int | None) -> RecordClient:
+    def _new(self, token: str, lineage: int | None, *, repeats: bool = False) -> RecordClient:
         client = RecordClient(
             self._addresses,
             deadline_s=self._limits.deadline_s,
             certificate=self._nodes_ca,
             token=token,
             lineage=lineage,
+            repeats=repeats,
         )
         client.known.clusters = self._clusters
         return client
 
-    def _keep(self, token: str, lineage: int | None, client: RecordClient) -> RecordClient:
-        self._clients[token, lineage] = client
+    def _keep(self, token: str, lineage: int | None, client: RecordClient, *, repeats: bool = False) -> RecordClient:
+        self._clients[token, lineage, repeats] = client
         own = [key for key in self._clients if key[0] == token]
         if len(own) > _OF_ONE_TOKEN_MAX:
             self._drop(self._clients.pop(own[0]))

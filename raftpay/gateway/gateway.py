@@ -23,6 +23,7 @@ from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.limits import ConnectionsByToken, Limits, TokenScheduler
+from raftpay.gateway.losses import add_loss_time, advise_repeat
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
@@ -154,7 +155,24 @@ class Gateway:
             finally:
                 self._requests.add(token, -1)
         except ClientError as error:
-            raise self._problem_of(error, token, lineage) from error
+            raise await self._explained(self._problem_of(error, token, lineage), request, token, lineage) from error
+        except ProblemError as error:
+            await self._explained(error, request, token, lineage)
+            raise
+
+    async def _explained(
+        self, error: ProblemError, request: web.BaseRequest, token: str, lineage: int | None
+    ) -> ProblemError:
+        """Add to the problem of a write what its caller needs to know after a loss."""
+        if error.problem.code == "restored":
+            self._clients.hold(reader := self._clients.reader(token))
+            try:
+                await add_loss_time(error.problem, reader, lineage if LINEAGE in request.headers else None)
+            finally:
+                self._clients.release(reader)
+        elif error.problem.retry == "new_id" and request_parser.is_repeat(request):
+            advise_repeat(error.problem)
+        return error
 
     async def _log_in(self, request: web.BaseRequest, token: str) -> None:
         self._count_request(self._unauthenticated, source := source_of(request, self.options.trusted_proxies))
@@ -191,6 +209,7 @@ class Gateway:
             self._unread_bytes,
             token,
             self._admission.lineage,
+            is_repeat=lineage is not None and request_parser.is_repeat(request),
         )
         if request_id:
             call.headers[REQUEST_ID] = request_id
@@ -258,8 +277,9 @@ class Gateway:
 
     async def _use_writer(self, call: ApiCall, token: str, lineage: int) -> None:
         call.headers[LINEAGE] = str(lineage)
-        if call.client is not self._clients.try_get(token, lineage):
-            self._swap_client(call, await self._clients.writer(token, lineage, reader=call.client))
+        if call.client is not self._clients.try_get(token, lineage, repeats=call.is_repeat):
+            writer = await self._clients.writer(token, lineage, reader=call.client, repeats=call.is_repeat)
+            self._swap_client(call, writer)
 
     def _swap_client(self, call: ApiCall, client: RecordClient) -> None:
         self._clients.hold(client)

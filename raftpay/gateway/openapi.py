@@ -10,7 +10,7 @@ import msgspec
 import raftpay
 from raftpay.gateway.fields import Id, ShownId
 from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
-from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, WAIT, Route
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPEAT, REPLAYED, WAIT, Route
 from raftpay.webhooks import WebhookBody
 
 Json = dict[str, Any]
@@ -39,6 +39,13 @@ _WAIT: Final = {
     "in": "header",
     "description": "With `backup`, a write that succeeds is answered only when it is in the backup target too.",
     "schema": {"type": "string", "enum": ["backup"]},
+}
+_REPEAT: Final = {
+    "name": REPEAT,
+    "in": "header",
+    "description": "Send `true` to repeat a transfer or transaction while a loss is open. A refusal then does not "
+    "spend the id. It is refused if no loss is open, and for ISO 20022 messages.",
+    "schema": {"type": "string", "enum": ["true", "false"]},
 }
 _KEY: Final = "The id of what is created, such as a UUID. Send the same one with every retry."
 _LEDGER_CODES: Final = {409: "a refusal that spends the id", 422: "a refusal of what can never succeed"}
@@ -155,7 +162,7 @@ def _parameters(route: Route, id_schema: Json, components: dict[str, Json]) -> l
             {"name": IDEMPOTENCY_KEY, "in": "header", "required": True, "description": _KEY, "schema": id_schema}
         )
     if route.method != "GET":
-        parameters += [_LINEAGE, _WAIT]
+        parameters += [_LINEAGE, _WAIT, _REPEAT]
     if "query" in route.types:
         for name, schema in components[route.types["query"].__name__]["properties"].items():
             parameters.append(

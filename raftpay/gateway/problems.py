@@ -46,6 +46,9 @@ class Problem(Struct, kw_only=True, omit_defaults=True):
     field: Annotated[str, Meta(description="The parameter or body field at fault, if known.")] = ""
     reason: Annotated[str, Meta(description="With `id_already_failed`: the code of the first refusal.")] = ""
     iso_reason: Annotated[str, Meta(description="The ISO 20022 status reason, if one fits.")] = ""
+    lost_after: Annotated[
+        str, Meta(description="With `restored`, if known: what was acknowledged after this time may be missing.")
+    ] = ""
     rewind_to: Annotated[str, Meta(description="With `cursor`, if known: continue after this cursor.")] = ""
     sequence: Annotated[int | None, Meta(description="With `rewind_to`: first undo the events with a greater one.")] = (
         None

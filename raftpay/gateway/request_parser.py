@@ -11,7 +11,7 @@ from aiohttp import web
 
 from raftpay.gateway.fields import OWN_IDS
 from raftpay.gateway.problems import ProblemError, problem
-from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, WAIT, Route
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, REPEAT, WAIT, Route
 from raftpay.ledger.types import ID_LENGTH_MAX
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
@@ -74,6 +74,13 @@ def waits_for_backup(request: web.BaseRequest) -> bool:
     if given not in (None, "backup"):
         raise problem("malformed", f"{WAIT}: found {str(given)[:40]!r}, expected backup", field=WAIT)
     return given is not None
+
+
+def is_repeat(request: web.BaseRequest) -> bool:
+    given = request.headers.get(REPEAT, "false")
+    if given not in ("true", "false"):
+        raise problem("malformed", f"{REPEAT}: found {given[:40]!r}, expected true or false", field=REPEAT)
+    return given == "true"
 
 
 def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:

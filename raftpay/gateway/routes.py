@@ -31,6 +31,7 @@ JSON: Final = "application/json"
 XML: Final = "application/xml"
 LINEAGE: Final = "Raftpay-Lineage"
 WAIT: Final = "Raftpay-Wait"
+REPEAT: Final = "Raftpay-Repeat"
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REPLAYED: Final = "Idempotent-Replayed"
 # Every reply carries these headers.
@@ -60,6 +61,8 @@ class ApiCall(msgspec.Struct):
     token: str
     # The ledger lineage that the operator has admitted for writes, as far as this gateway knows.
     admitted_lineage: int
+    # True if the caller repeats a write after a loss, so that a refusal does not spend its id.
+    is_repeat: bool = False
     # The status and extra headers of the reply, which the handler may change.
     status: int = 200
     headers: dict[str, str] = {}

@@ -186,6 +186,15 @@ CONDITIONS: Final = {
         is_critical=True,
         check=status_checks.backup_not_synchronous,
     ),
+    "loss_open": HealthCondition(
+        "a loss of payments has not been reconciled",
+        Alert("LossOpen", "15m"),
+        "Run `raftpay reconcile --old DIR --apply` with the disks of that cluster. If they are gone, let the senders "
+        "repeat their payments, and then run `raftpay reconcile --waive ID --reason TEXT` with its bootstrap id.",
+        when="A recovery may have lost acknowledged payments. Recoveries before release 0.5.0 do not count.",
+        effect="Balances may be wrong until the lost payments are back.",
+        check=status_checks.open_losses,
+    ),
     "node_down": HealthCondition(
         "{node} is down",
         Alert("NodeDown", "1m", f"{_NODES_UP} == 0 or raftpay_sample_age_seconds > 10"),

@@ -43,6 +43,17 @@ def not_admitted(status: NodeStatus) -> str:
     return f"Payments made after {utc_text(epoch.time)} UTC may have been lost" if is_waiting else ""
 
 
+def open_losses(status: NodeStatus) -> str:
+    if not status.leads or not status.epoch.is_open or status.epoch.is_copy:
+        return ""
+    return ". ".join(
+        f"The cluster with bootstrap id {loss.bootstrap_id:x} may have acknowledged payments after "
+        f"{utc_text(loss.time)} UTC that are missing here"
+        for loss in status.losses
+        if loss.is_open
+    )
+
+
 def ledger_time_ahead(status: NodeStatus) -> str:
     if not status.leads or status.ledger_ahead_s <= status.clock_error_max_s:
         return ""

@@ -396,6 +396,15 @@ _OF_CONDITIONS: Final = (
 )
 
 
+def repeat_sentence(result: Result) -> str:
+    """Return the explanation of a repeat's refusal, in place of the usual advice to use a new id."""
+    cause = result.sentence.partition(":")[0].rstrip(".").removesuffix(", under a new id")
+    return (
+        f"{cause}. The id is not spent: send it again under the same id, when "
+        "what it depends on is back. For a final answer, send it as an ordinary request."
+    )
+
+
 class Refusal(Struct, frozen=True, array_like=True, gc=False):
     """The stored reason why a transfer or transaction id was refused and can never be used again.
 

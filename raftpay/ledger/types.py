@@ -30,6 +30,8 @@ BACKDATE_RIGHT_VERSION: Final = 6
 AUDIT_SUBJECTS_VERSION: Final = 6
 # From this command version on, a token can expire, and the ledger records when it was granted.
 TOKEN_EXPIRY_VERSION: Final = 6
+# From this command version on, a loss is open until it is closed (replica/losses.py), and requests can be repeats.
+LOSSES_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -322,6 +324,14 @@ class CreateTransactions(Struct, frozen=True, array_like=True, tag=6):
     by: str = ""
 
 
+class RepeatTransfers(CreateTransfers, frozen=True, array_like=True, tag=11):
+    """Transfers that their sender repeats after a loss. A refusal does not use up an id. It exists since version 6."""
+
+
+class RepeatTransactions(CreateTransactions, frozen=True, array_like=True, tag=12):
+    """Transactions that their sender repeats after a loss, with the same rule as RepeatTransfers."""
+
+
 class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
     """A request to set keys of an account's metadata, where None removes a key. It exists since command version 4."""
 
@@ -467,6 +477,8 @@ Request = (
     CreateAccounts
     | CreateTransfers
     | CreateTransactions
+    | RepeatTransfers
+    | RepeatTransactions
     | Operate
     | UpdateAccount
     | SetSetting

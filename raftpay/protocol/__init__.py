@@ -20,6 +20,7 @@ from raftpay.ledger.change_feed import PackedPage
 from raftpay.ledger.reports import PeriodLock, SumPart
 from raftpay.protocol.recovery import EpochInfo as EpochInfo
 from raftpay.protocol.recovery import FollowingInfo as FollowingInfo
+from raftpay.protocol.recovery import LossInfo as LossInfo
 from raftpay.protocol.recovery import Opening as Opening
 from raftpay.protocol.recovery import Predecessor as Predecessor
 from raftpay.protocol.recovery import RejoinState
@@ -44,6 +45,7 @@ from raftpay.protocol.requests import BalanceAt as BalanceAt
 from raftpay.protocol.requests import BalancesRequest as BalancesRequest
 from raftpay.protocol.requests import BootstrapRequest as BootstrapRequest
 from raftpay.protocol.requests import ChangesRequest as ChangesRequest
+from raftpay.protocol.requests import ClosedLoss as ClosedLoss
 from raftpay.protocol.requests import ClosePeriodRequest as ClosePeriodRequest
 from raftpay.protocol.requests import DayOffsetRequest as DayOffsetRequest
 from raftpay.protocol.requests import DigestAt as DigestAt
@@ -74,11 +76,13 @@ from raftpay.protocol.requests import ReplayRequest as ReplayRequest
 from raftpay.protocol.requests import Request as Request
 from raftpay.protocol.requests import Role as Role
 from raftpay.protocol.requests import SamplesAfter as SamplesAfter
+from raftpay.protocol.requests import SkippedIds as SkippedIds
 from raftpay.protocol.requests import SteerRelayRequest as SteerRelayRequest
 from raftpay.protocol.requests import TakeOver as TakeOver
 from raftpay.protocol.requests import Token as Token
 from raftpay.protocol.requests import TransfersRequest as TransfersRequest
 from raftpay.protocol.requests import ValueDatesRequest as ValueDatesRequest
+from raftpay.protocol.requests import WaivedLoss as WaivedLoss
 from raftpay.protocol.status import ExpiringClient as ExpiringClient
 from raftpay.protocol.status import NodeStatus as NodeStatus
 from raftpay.protocol.status import PeerInfo as PeerInfo
@@ -307,6 +311,12 @@ class Operations:
         "Replies with a log index once all writes that were acknowledged before are in the backup target.",
         look_at=None,
     )
+    losses = Query(
+        ReadRequest, list[LossInfo], Role.READER, "The recoveries that may have lost payments, oldest first."
+    )
+    close_loss = Write(ClosedLoss, WriteReply, Role.ADMIN, "Records that a loss is reconciled.", look_at=None)
+    waive_loss = Write(WaivedLoss, WriteReply, Role.ADMIN, "Closes a loss that cannot be reconciled.", look_at=None)
+    skip_lost = Write(SkippedIds, WriteReply, Role.ADMIN, "Records lost requests that are to stay out.", look_at=None)
     pause_automation = Write(
         Pause, WriteReply, Role.ADMIN, "Holds back automatic steps for a time, for maintenance.", look_at="the status"
     )

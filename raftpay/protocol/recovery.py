@@ -1,6 +1,6 @@
 """The reply types that describe backups, restores and standbys."""
 
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -52,6 +52,38 @@ class EpochInfo(Struct, frozen=True):
     # True if gateways may write: the lineage is 0, or `raftpay admit` has been run. It is None in a greeting, while a
     # member runs an older release, or if an older release made the recovery.
     is_admitted: bool | None = None
+
+
+LossState = Literal["open", "reconciled", "waived", "untracked"]
+
+
+class LossInfo(Struct, frozen=True):
+    """A recovery that may have lost acknowledged payments.
+
+    bootstrap_id: the bootstrap id of the cluster that was lost, which also names the loss.
+    index, time: the last log entry that was kept, and its time. What was acknowledged after that may be missing.
+    lineage_before: the lineage that the loss ended.
+    state: "open" until it is "reconciled" or "waived". A loss from before release 0.5.0 begins as "untracked".
+    closed_by, reason: who closed it, and why it was waived.
+    skipped: the ids and prefixes that `raftpay reconcile` was told to skip. The status leaves them out.
+    """
+
+    bootstrap_id: int
+    index: int
+    time: int
+    lineage_before: int
+    state: LossState
+    closed_by: str = ""
+    reason: str = ""
+    skipped: tuple[str, ...] = ()
+
+    @property
+    def is_open(self) -> bool:
+        return self.state == "open"
+
+    @property
+    def is_closed(self) -> bool:
+        return self.state in ("reconciled", "waived")
 
 
 class Welcome(EpochInfo, frozen=True):

@@ -131,3 +131,8 @@ class ReturnedRecords(Struct, Generic[Record], array_like=True, frozen=True, gc=
     # currency, since the rest is in the request and reply. A transfer whose id failed earlier has the result number of
     # that refusal, and any other event has None. close_period has one item, the period lock.
     items: list[Record | list[str] | int | None]
+
+
+# With this suffix, before RECORDS_SUFFIX if both are used, a refusal does not use up its id. It needs an open loss.
+REPEAT_SUFFIX: Final = "+repeat"
+REPEATABLE_METHODS: Final = ("create_transfers", "create_transactions")

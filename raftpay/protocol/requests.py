@@ -23,7 +23,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, Name, SumProgress, ValueQuery
-from raftpay.ledger.types import ExtraRight, Right, Step, Unsigned
+from raftpay.ledger.types import ID_LENGTH_MAX, ExtraRight, Right, Step, Unsigned
 from raftpay.protocol.recovery import (
     SILENCE_S_MAX,
     SYNCHRONOUS_SILENCE_S_MIN,
@@ -35,6 +35,9 @@ from raftpay.protocol.relays import Nanoseconds, RelayAction, RelayReport, Word
 Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 
 PAUSE_S_MAX: Final = 7 * 86_400
+WAIVER_REASON_LENGTH_MAX: Final = 200
+# The audit line that lists this many ids is still short enough to be replayed.
+SKIPPED_PER_REQUEST_MAX: Final = 14
 PAUSE_REASON_LENGTH_MAX: Final = 80
 
 
@@ -221,6 +224,29 @@ class Pause(Request, frozen=True):
 
     seconds: Annotated[float, Meta(ge=0, le=PAUSE_S_MAX)]
     reason: Annotated[str, Meta(max_length=PAUSE_REASON_LENGTH_MAX)] = ""
+
+
+class ClosedLoss(Request, frozen=True):
+    """Closes the loss of the cluster with this bootstrap id, because everything that it had is back or skipped."""
+
+    bootstrap_id: Unsigned
+
+
+class WaivedLoss(Request, frozen=True):
+    """Closes the loss of the cluster with this bootstrap id, although payments may still be missing."""
+
+    bootstrap_id: Unsigned
+    reason: Annotated[str, Meta(min_length=1, max_length=WAIVER_REASON_LENGTH_MAX)]
+
+
+class SkippedIds(Request, frozen=True):
+    """Names lost requests that are to stay out. A final * matches any suffix."""
+
+    bootstrap_id: Unsigned
+    ids: Annotated[
+        list[Annotated[str, Meta(min_length=1, max_length=ID_LENGTH_MAX + 1)]],
+        Meta(min_length=1, max_length=SKIPPED_PER_REQUEST_MAX),
+    ]
 
 
 class MemberName(Request, frozen=True):

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from raftpay.protocol.recovery import EpochInfo, FollowingInfo, ShippingInfo
+from raftpay.protocol.recovery import EpochInfo, FollowingInfo, LossInfo, ShippingInfo
 from raftpay.protocol.relays import EndpointInfo
 
 
@@ -106,6 +106,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     upgrade_held_by: the members known to keep command_version from rising (RAFTPAY_HOLD_UPGRADE).
     is_disk_full: whether the journal has only its reserve left, or a needed snapshot does not fit on the disk.
     ancestors: the bootstrap ids of the clusters that this ledger descends from.
+    losses: the recoveries that may have lost payments of this ledger, oldest first.
     pause: the maintenance pause that is in force, if any.
     automatic: the latest actions that the cluster took by itself, oldest first.
     spare_problem: on a leader, which spares could not take over, and why; otherwise "".
@@ -168,6 +169,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     ledger_ahead_s: float = 0.0
     is_synchronous: bool = False
     synchronous_waits_for_upgrade: bool = False
+    losses: list[LossInfo] = []
     data_directory: str
     pid: int
 

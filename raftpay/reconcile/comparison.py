@@ -149,16 +149,18 @@ def identity_of(account: AccountRecord) -> object:
     return account.currency, account.code, account.reference, account.flags & ~_HOW_OPENED
 
 
-def compare_transfers(old: Ledger, new: LedgerReader, *, certain_until: int, now_ns: int) -> Iterator[TransferFinding]:
+def compare_transfers(
+    old: Ledger, new: LedgerReader, *, certain_until: int, now_ns: int, trusts_ids: bool = False
+) -> Iterator[TransferFinding]:
     """Yield the transfers that differ between the ledgers.
 
     First come the new transfers that the old ledger had refused. Then come the old transfers that are missing or were
     made again, in their original order. Nothing else may use `old` meanwhile. Its transfers after the ledger time
-    `certain_until` may never have been committed.
+    `certain_until` may never have been committed. With `trusts_ids`, an equal payment under another id raises no doubt.
     """
     # Start one nanosecond early, because an audit event has the timestamp of the event before it.
     since = TransferQuery(time_from=max(0, shared_until(old, new) - 1), limit=QUERY_LIMIT_MAX)
-    comparison = LedgerComparison(old, new, certain_until, now_ns)
+    comparison = LedgerComparison(old, new, certain_until, now_ns, trusts_ids=trusts_ids)
     for records in pages(new.query_transfers, since):
         yield from comparison.scan_new(records)
     for records in pages(old.query_transfers, since):
@@ -201,8 +203,8 @@ def _is_retry(record: TransferRecord) -> bool:
 class LedgerComparison:
     """Classifies the transfers that differ between the old and the new ledger, one page at a time."""
 
-    def __init__(self, old: Ledger, new: LedgerReader, certain_until: int, now_ns: int) -> None:
-        self._old, self._new = old, new
+    def __init__(self, old: Ledger, new: LedgerReader, certain_until: int, now_ns: int, *, trusts_ids: bool) -> None:
+        self._old, self._new, self._trusts_ids = old, new, trusts_ids
         self._certain_until, self._now_ns = certain_until, now_ns
         # The payments of the new ledger that the old ledger does not have.
         self._payments_since = _PaymentFilter(lambda one: (one.debit_account, one.credit_account, one.amount))
@@ -285,7 +287,7 @@ class LedgerComparison:
     def _note(self, now: TransferRecord, then: TransferRecord | None) -> None:
         self._has_retries |= _is_retry(now)
         self._has_transactions |= bool(now.transaction_id)
-        if then is None and not now.flags & ADJUST:
+        if then is None and not now.flags & ADJUST and not self._trusts_ids:
             self._payments_since.add(now)
         if not now.flags & VOID and (then is None or then.amount != now.amount):
             self._pairs_since.add(now)

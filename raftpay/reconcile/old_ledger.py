@@ -14,7 +14,7 @@ from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.errors import ConfigError, DataDirectoryError, Rejected, StorageError
 from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.protocol.recovery import EpochInfo
+from raftpay.protocol.recovery import EpochInfo, LossInfo
 from raftpay.replica.epochs import Epoch
 from raftpay.storage.directory import ASIDE_PREFIX, read_identity
 from raftpay.storage.hard_state import HardStateFile
@@ -30,6 +30,8 @@ class Ancestry:
     # The bootstrap ids of the clusters that had the ledger before, oldest first.
     ancestors: Sequence[int]
     epoch: Epoch | EpochInfo
+    # The ledger's record of its losses, oldest first, or None if its nodes run a release that keeps none.
+    losses: Sequence[LossInfo] | None
 
     @property
     def lost_id(self) -> int:
@@ -123,12 +125,22 @@ def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator
     if old.unapplied:
         yield "The requests after --to-index were not compared."
     others = [after.origin_id for before, after in pairwise(epoch.line) if after.lineage != before.lineage]
-    if old.bootstrap_id in new.ancestors and new.lost_id in new.ancestors:
-        # Warn about every cluster in between, because the new cluster does not report which switchovers were lossless.
-        others += new.ancestors[new.ancestors.index(old.bootstrap_id) : new.ancestors.index(new.lost_id)]
-    for other in dict.fromkeys([*others, new.lost_id]):
-        if other not in (0, old.bootstrap_id):
-            yield (
-                f"Another recovery may have lost requests of the cluster with bootstrap id {other:x}. "
-                "Reconcile with its data too, unless you have already."
-            )
+    if new.losses is not None:
+        closed = {loss.bootstrap_id for loss in new.losses if loss.is_closed}
+        others = [other for other in (*others, *(loss.bootstrap_id for loss in new.losses)) if other not in closed]
+        # The latest loss has no record until the ledger is opened, and never has one in a test copy.
+        others += [new.lost_id] if new.epoch.is_copy or not new.epoch.is_open else []
+    else:
+        if old.bootstrap_id in new.ancestors and new.lost_id in new.ancestors:
+            # Warn about every cluster in between, because these nodes do not report which switchovers were lossless.
+            others += new.ancestors[new.ancestors.index(old.bootstrap_id) : new.ancestors.index(new.lost_id)]
+        others.append(new.lost_id)
+    still_open = {loss.bootstrap_id for loss in new.losses or () if loss.is_open}
+    for other in (other for other in dict.fromkeys(others) if other not in (0, old.bootstrap_id)):
+        yield (
+            f"The loss of the cluster with bootstrap id {other:x} is still open. Reconcile with its data too, or "
+            "waive it with --waive."
+            if other in still_open
+            else f"Another recovery may have lost requests of the cluster with bootstrap id {other:x}. "
+            "Reconcile with its data too, unless you have already."
+        )

@@ -73,12 +73,23 @@ class PlanOptions:
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()
+    # What earlier runs were told to skip. Only the same name, or an item's full id, in `include` overrides it.
+    skipped_before: Collection[str] = ()
+    # True if senders never make a payment again under another id, so an equal payment since is no reason for doubt.
+    trusts_ids: bool = False
     # The names in `include` and `skip` that have matched an id so far.
     matched: set[str] = field(default_factory=set)
 
     @cached_property
     def _lengths(self) -> set[int]:
-        return {len(name) - 1 for name in (*self.include, *self.skip) if name.endswith("*")}
+        return {len(name) - 1 for name in (*self.include, *self.skip, *self.skipped_before) if name.endswith("*")}
+
+    @cached_property
+    def _still_skipped(self) -> set[str]:
+        return {*self.skipped_before} - {*self.include}
+
+    def was_skipped(self, ids: Sequence[str]) -> bool:
+        return self.is_among(self._still_skipped, ids) and not any(id_ in self.include for id_ in ids)
 
     def is_among(self, names: Collection[str], ids: Sequence[str]) -> bool:
         if not names:

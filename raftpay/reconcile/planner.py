@@ -136,7 +136,7 @@ class _Planner(LedgerComparison):
     """Makes one plan for `raftpay reconcile --apply`. Its items may be sent while planning continues."""
 
     def __init__(self, old: Ledger, new: LiveLedger, choices: PlanOptions) -> None:
-        super().__init__(old, new, choices.certain_until, choices.now_ns)
+        super().__init__(old, new, choices.certain_until, choices.now_ns, trusts_ids=choices.trusts_ids)
         if old.changes.end is None:
             # An empty command upgrades an older ledger, because the change feed covers everything only from command
             # version 4.
@@ -169,6 +169,8 @@ class _Planner(LedgerComparison):
     def _settled(self, item: PlanItem) -> PlanItem:
         if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not PlanVerdict.OMITTED:
             item = item.with_verdict(PlanVerdict.OMITTED, "You named it with --skip")
+        elif item.verdict is not PlanVerdict.OMITTED and self._choices.was_skipped(item.ids):
+            item = item.with_verdict(PlanVerdict.OMITTED, "An earlier run skipped it. To undo that, --include its id")
         if item.verdict is not PlanVerdict.BRING and item.kind != _REPEATS:
             self._differs_from = min([self._differs_from, *map(self._counted_on, item.records)])
             self._absent.update((record.id, item.verdict) for record in item.records)

@@ -123,6 +123,7 @@ def reconcile(
     now_ns: int,
     files: "ReportFiles | None" = None,
     mistake_filter: MistakeFilter | None = None,
+    trusts_ids: bool = False,
 ) -> ReconcileSummary:
     """Compare the ledgers, write what is missing to `files`, and return a summary.
 
@@ -141,7 +142,7 @@ def reconcile(
             files.add_account(account)
         elif files is not None and mistake_filter is not None:
             files.add_suspect_account(account, may_open=mistake_filter.is_named)
-    findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns)
+    findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns, trusts_ids=trusts_ids)
     for (transaction_id, _), group in groupby(findings, _unit_of):
         legs = list(group)
         legs = legs if mistake_filter is None else mistake_filter.revise_all(legs)

@@ -49,6 +49,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     # The events up to this position are the origin's (since command version 5). It is None if unknown or in a copy, and
     # then the origin's cursors are not valid here.
     fork: LedgerPosition | None = None
+    # True if the ledger was opened with command version 6 or later, so a loss at its beginning is tracked (losses.py).
+    tracks_loss: bool = False
 
     def restored(
         self,
@@ -98,8 +100,10 @@ class Epoch(Struct, frozen=True, array_like=True):
         return known
 
     def is_same(self, other: "Epoch") -> bool:
-        """Return whether two epochs are equal, ignoring `fork`, which nodes of older releases drop."""
-        own, theirs = ([replace(one, origin=None, fork=None) for one in epoch.line] for epoch in (self, other))
+        """Return whether two epochs are equal, ignoring the fields that nodes of older releases drop."""
+        own, theirs = (
+            [replace(one, origin=None, fork=None, tracks_loss=False) for one in epoch.line] for epoch in (self, other)
+        )
         return own == theirs
 
     def lost_since(self, lineage: int) -> int | None:

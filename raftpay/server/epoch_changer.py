@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftpay.errors import LeadershipLostError, LedgerClosedError
 from raftpay.ledger import AuditEvent
-from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay.ledger.types import LOSSES_VERSION, SETTINGS_VERSION
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.server.calls import Call
@@ -30,11 +30,11 @@ class EpochChanger:
         To record a request in a ledger that is not open, pass its present epoch. No time passes in the ledger then.
         """
         write = self._group_commit.deadlines.start(call, request, is_single=True)
-        self._proposer.propose([write], self._with_fork(new_epoch))
+        self._proposer.propose([write], self._completed(new_epoch))
 
     def change_automatically(self, events: Sequence[AuditEvent], new_epoch: Epoch) -> None:
         """Try to begin `new_epoch` on this node's own decision. The caller checks the epoch to learn the outcome."""
-        self._proposer.propose_audit_events(events, self._with_fork(new_epoch), then=self._group_commit.flush_soon)
+        self._proposer.propose_audit_events(events, self._completed(new_epoch), then=self._group_commit.flush_soon)
 
     def close_ledger(self, successor: int) -> None:
         """Close this ledger permanently, because the cluster with the bootstrap id `successor` has taken over."""
@@ -52,6 +52,13 @@ class EpochChanger:
         self._proposer.refuse(
             [*self._proposer.unanswered_writes()], LeadershipLostError(f"it is in the log, but {why}")
         )
+
+    def _completed(self, new_epoch: Epoch) -> Epoch:
+        """Add what only the leader knows at the moment of the change, as far as the command version can store it."""
+        is_opening = new_epoch.is_open and not self._machine.epoch.is_open
+        if is_opening and self._proposer.version >= LOSSES_VERSION:
+            new_epoch = replace(new_epoch, tracks_loss=True)
+        return self._with_fork(new_epoch)
 
     def _with_fork(self, new_epoch: Epoch) -> Epoch:
         """Record where a standby's events begin to differ from those of the ledger that it has followed."""

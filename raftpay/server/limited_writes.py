@@ -26,6 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, KIB, ClusterConfig
+from raftpay.errors import ProtocolError
 from raftpay.ledger import Ledger, TransactionRecord, Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.command_codec import encode_events, scan_transfers
 from raftpay.ledger.internal_accounts import MARK_PREFIX
@@ -33,6 +34,7 @@ from raftpay.ledger.rules.permissions import is_in_prefix, may_target
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.protocol import Role
+from raftpay.replica.losses import losses_of
 from raftpay.replica.replica import Replica
 from raftpay.server.account_scope import TransferVisibility, reversed_on_conditions, scope_refusal, transfers_in
 from raftpay.server.callers import may_backdate, may_force, with_current_rights
@@ -142,7 +144,7 @@ class LimitedWrites:
     def __init__(
         self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, reads: LinearizableReads
     ) -> None:
-        self._raft, self._ledger = replica.raft, replica.ledger
+        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._group_commit, self._reads = group_commit, reads
         self._size_bytes_max = config.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
         self._claims = HoldClaims(replica.ledger)
@@ -165,7 +167,16 @@ class LimitedWrites:
         else:
             self._group_commit.submit(call, request)
 
+    def _check_loss_is_open(self) -> None:
+        if not any(loss.is_open for loss in losses_of(self._machine.epoch, self._ledger.settings)):
+            raise ProtocolError(
+                "repeats are accepted only while a loss is open, and this ledger has none. Nothing was written. Send "
+                "it as an ordinary request with the same id, whose refusal is final"
+            )
+
     def create_transactions(self, call: Call, request: CheckedRequest) -> None:
+        if request.is_repeat:
+            self._check_loss_is_open()
         if (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call)):
             return
         call = ReceiptCall(call, request, self._ledger, self._reads)
@@ -211,6 +222,8 @@ class LimitedWrites:
         return not call.is_open
 
     def create_transfers(self, call: Call, request: CheckedRequest) -> None:
+        if request.is_repeat:
+            self._check_loss_is_open()
         if (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call)):
             return
         access = self._ledger.access

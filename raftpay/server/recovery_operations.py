@@ -27,11 +27,25 @@ from raftpay.errors import (
 from raftpay.ledger import BATCH_EVENTS_MAX, AuditEvent, CreateTransactions, Ledger, SetSetting
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.system_rows import successors_max
-from raftpay.ledger.types import SETTINGS_VERSION, ReplaySteps
-from raftpay.protocol import ArmStandby, EpochInfo, Opening, OpenLedgerRequest, Rejoin, ReplayRequest, Request, TakeOver
+from raftpay.ledger.types import LOSSES_VERSION, SETTINGS_VERSION, ReplaySteps
+from raftpay.protocol import (
+    ArmStandby,
+    ClosedLoss,
+    EpochInfo,
+    Opening,
+    OpenLedgerRequest,
+    Rejoin,
+    ReplayRequest,
+    Request,
+    SkippedIds,
+    TakeOver,
+    WaivedLoss,
+)
+from raftpay.protocol.recovery import LossInfo, LossState
 from raftpay.protocol.status import AutomaticStep
 from raftpay.replica.automatic_steps import BY, audit_event_of, time_of
 from raftpay.replica.epochs import Epoch
+from raftpay.replica.losses import closing_event, losses_of, skipping_event
 from raftpay.replica.replica import Replica
 from raftpay.server.callers import LOCAL, with_current_rights
 from raftpay.server.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
@@ -61,7 +75,7 @@ def admission_event(by: str, lineage: int) -> AuditEvent:
 
 
 class LossOperations:
-    """Implements `replay` and `admit_writes`, which an operator calls after a recovery that may have lost payments."""
+    """Implements the operations that an operator calls after a recovery that may have lost payments."""
 
     def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
         self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
@@ -69,6 +83,37 @@ class LossOperations:
     def admit_writes(self, call: Call, _: Request) -> None:
         act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
         self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_single=True)
+
+    def close_loss(self, call: Call, request: ClosedLoss) -> None:
+        self._close(call, request.bootstrap_id, "reconciled", "")
+
+    def waive_loss(self, call: Call, request: WaivedLoss) -> None:
+        if not (request.reason.isprintable() and request.reason.strip()):
+            raise ProtocolError(f"reason: found {request.reason!r}, expected one line that says why")
+        self._close(call, request.bootstrap_id, "waived", request.reason)
+
+    def _close(self, call: Call, bootstrap_id: int, state: LossState, reason: str) -> None:
+        # A waived loss can still be reconciled if an old disk turns up, but not the other way round.
+        if self._loss(bootstrap_id).state in (state, "reconciled"):
+            call.answer((self._ledger.time, 0))
+        else:
+            self._submit(call, closing_event(call.caller.recorded_name, bootstrap_id, state, reason))
+
+    def skip_lost(self, call: Call, request: SkippedIds) -> None:
+        if wrong := [id_ for id_ in request.ids if id_ == "*" or not (id_.isascii() and id_.isprintable())]:
+            raise ProtocolError(f"ids: found {wrong[0]!r}, expected an id, or the start of ids followed by *")
+        loss = self._loss(request.bootstrap_id)
+        self._submit(call, skipping_event(call.caller.recorded_name, loss.bootstrap_id, request.ids))
+
+    def _loss(self, bootstrap_id: int) -> LossInfo:
+        for loss in losses_of(self._machine.epoch, self._ledger.settings):
+            if loss.bootstrap_id == bootstrap_id:
+                return loss
+        raise ProtocolError(f"bootstrap_id: found {bootstrap_id:x}, expected that of one of the status's `losses`")
+
+    def _submit(self, call: Call, event: AuditEvent) -> None:
+        request = replace(check_single_request(event, "the record of a loss"), version=LOSSES_VERSION)
+        self._group_commit.submit(call, request, is_single=True)
 
     def replay(self, call: Call, params: ReplayRequest) -> None:
         # A replay pays, freezes and grants on behalf of other callers, so it needs all roles, which no token has.

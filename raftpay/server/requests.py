@@ -34,6 +34,7 @@ from raftpay.ledger.types import (
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
     LEGS_MAX,
+    LOSSES_VERSION,
     METADATA_BYTES_MAX,
     METADATA_PAIRS_MAX,
     REFERENCE_LENGTH_MAX,
@@ -156,6 +157,8 @@ _FEATURES: Final = (
 
 # An encoded batch starts with this byte, a msgpack array of two items (tag and events). Other requests are longer.
 _BATCH_HEAD: Final = 0x92
+# This maps the tags of CreateTransfers and CreateTransactions to those of RepeatTransfers and RepeatTransactions.
+_REPEAT_TAGS: Final = {2: b"\x0b", 6: b"\x0c"}
 
 Buffer = bytes | memoryview
 
@@ -226,6 +229,8 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_forced: bool = False
     # True if one of the events has a value date or is imported.
     is_dated: bool = False
+    # True if the sender repeats these transfers or transactions after a loss, so a refusal must not use up an id.
+    is_repeat: bool = False
 
     @property
     def weight(self) -> int:
@@ -360,9 +365,17 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
     for request in requests:
         own = memoryview(request.encoded if request.encoded_at is None else request.encoded_at(time))
         is_signed = request.by and version >= CALLERS_VERSION and own[0] == _BATCH_HEAD
-        parts += (b"\x93", own[1:], request.by) if is_signed else (own,)
+        if request.is_repeat:
+            parts += b"\x93", _REPEAT_TAGS[own[1]], own[2:], request.by
+        else:
+            parts += (b"\x93", own[1:], request.by) if is_signed else (own,)
         time += request.event_count
     return b"".join(parts)
+
+
+def as_repeat(request: CheckedRequest) -> CheckedRequest:
+    """Return a copy of a batch of transfers or transactions that goes into the log as a repeat."""
+    return msgspec.structs.replace(request, is_repeat=True, version=LOSSES_VERSION, feature="a repeat")
 
 
 def with_caller(request: CheckedRequest, name: str) -> CheckedRequest:

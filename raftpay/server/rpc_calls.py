@@ -14,10 +14,10 @@ from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.ledger.types import Unsigned
 from raftpay.protocol import OPERATIONS, Operation
-from raftpay.protocol.replies import RECORD_RETURNING_METHODS, RECORDS_SUFFIX
+from raftpay.protocol.replies import RECORD_RETURNING_METHODS, RECORDS_SUFFIX, REPEAT_SUFFIX, REPEATABLE_METHODS
 from raftpay.server.callers import Caller
 from raftpay.server.calls import FORBIDDEN, METHOD_NOT_FOUND, TOO_LARGE, Call, CallerConnection
-from raftpay.server.requests import BATCH_CHECKS, CheckedRequest, describe_decode_error
+from raftpay.server.requests import BATCH_CHECKS, CheckedRequest, as_repeat, describe_decode_error
 from raftpay.server.write_replies import RecordReturningCall
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
@@ -96,6 +96,11 @@ class RpcCall:
 def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
     """Find the operation that a client's request names, and pass the request to the service."""
     operation = OPERATIONS.get(request.method)
+    if operation is None and REPEAT_SUFFIX in request.method:
+        method, _, rest = request.method.partition(REPEAT_SUFFIX)
+        if method in REPEATABLE_METHODS and rest in ("", RECORDS_SUFFIX):
+            begin_request(partial(_begin_repeat, begin), call, msgspec.structs.replace(request, method=method + rest))
+            return
     if operation is None and (method := request.method.removesuffix(RECORDS_SUFFIX)) in RECORD_RETURNING_METHODS:
         operation, call = OPERATIONS[method], RecordReturningCall(call)
     if operation is None:
@@ -104,6 +109,13 @@ def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
         begin(call, operation, partial(_read_events, request.params, check))
     else:
         begin(call, operation, partial(_read, operation, request.params))
+
+
+def _begin_repeat(
+    begin: BeginRequest, call: Call, operation: Operation[Any, Any], read: Callable[[], CheckedRequest]
+) -> None:
+    """Start a repeat as the ordinary operation, so that it needs exactly the same rights."""
+    begin(call, operation, lambda: as_repeat(read()))
 
 
 def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:

@@ -36,6 +36,7 @@ from raftpay.protocol import (
     RetryKind,
     TransfersRequest,
 )
+from raftpay.replica.losses import losses_of, with_skipped
 from raftpay.replica.replica import Replica
 from raftpay.server import account_scope, query_replies, requests
 from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
@@ -298,6 +299,10 @@ def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.Stat
     return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
 
 
+def _losses(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.LossInfo]:
+    return [with_skipped(loss, ledger.settings) for loss in losses_of(at.epoch, ledger.settings)]
+
+
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
     """Return the handler for a query. `rows` tells how many rows a request holds in memory at most, if known."""
 
@@ -338,6 +343,10 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
     Operations.rejoin: OperationHandler(lambda s, *a: s.epochs.rejoin(*a), _ALL, is_guarded=False),
     Operations.replay: OperationHandler(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
     Operations.admit_writes: OperationHandler(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
+    Operations.losses: _query(_losses, _ALL),
+    Operations.close_loss: OperationHandler(lambda s, *a: s.after_loss.close_loss(*a), _ALL),
+    Operations.waive_loss: OperationHandler(lambda s, *a: s.after_loss.waive_loss(*a), _ALL),
+    Operations.skip_lost: OperationHandler(lambda s, *a: s.after_loss.skip_lost(*a), _ALL),
     Operations.pause_automation: OperationHandler(lambda s, *a: s.automation.pause(*a), _ALL),
     Operations.end_synchronous_backup: OperationHandler(lambda s, *a: s.synchronous_backup.end(*a), _ALL),
     Operations.wait_for_backup: OperationHandler(lambda s, *a: s.synchronous_backup.wait_for_backup(*a), _NONE),

@@ -25,6 +25,7 @@ from raftpay.raft.configurations import voters
 from raftpay.raft.node import PeerStatus
 from raftpay.raft.node_health import HealthSurvey
 from raftpay.replica.automatic_steps import pause_of, steps_of
+from raftpay.replica.losses import losses_of
 from raftpay.replica.replica import Replica
 from raftpay.server.admin_operations import unlogged_steps
 from raftpay.server.calls import Call
@@ -170,6 +171,7 @@ class StatusReporter:
             is_compiled=native.IS_COMPILED,
             usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
             restored_to=self._restored_to,
+            losses=losses_of(self._machine.epoch, ledger.settings),
             failed_entry=str(self._replica.failed_entry or ""),
             upgrade_held_by=raft.upgrade_holders,
             is_disk_full=raft.is_disk_full,

@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
+from raftpay import Client, Rejected, Transfer
 from raftpay.errors import ConfigError
 from raftpay.gateway import server
 from raftpay.gateway.gateway import GatewayOptions
@@ -190,3 +191,14 @@ def test_https_needs_nothing_of_the_cluster_but_its_ca(secure_cluster, admin, tm
         web = Http(f"https://127.0.0.1:{port}", admin.add_access("far", Role.PAYER), context)
 
         assert web("PUT", "/v1/accounts/far", EUR, Host="pay.example.org").status == 201
+
+
+def test_a_repeat_needs_the_same_rights_as_an_ordinary_request(secure_cluster, admin):
+    token = admin.add_access("repeater", Role.PAYER, accounts="repeater:")
+    nodes_ca = secure_cluster.config.certificate.with_name("nodes-ca.crt")
+
+    with Client(secure_cluster.addresses, certificate=nodes_ca, token=token, repeats=True) as client:
+        with pytest.raises(Rejected, match="may use only accounts repeater:"):
+            client.create_transfer(Transfer("taken", "somebody", "repeater:a", 1))
+        with pytest.raises(Rejected, match="only while a loss is open"):
+            client.create_transfer(Transfer("given", "repeater:a", "somebody", 1))

@@ -7,7 +7,7 @@ import pytest
 from raftpay.health.conditions import CONDITIONS
 from raftpay.health.diagnosis import diagnose_cluster, diagnose_past, past_findings
 from raftpay.health.findings import Cause
-from raftpay.protocol import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
+from raftpay.protocol import EpochInfo, ExpiringClient, FollowingInfo, LossInfo, PeerInfo, ScrubInfo, ShippingInfo
 from raftpay.protocol.recovery import ArmingInfo
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.protocol.status import PauseInfo
@@ -102,6 +102,8 @@ REPORTED = [
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
     ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
     ("writes_not_admitted", 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_admitted=False))),
+    ("loss_open", 0, lambda s: s.says(ALL, losses=[LossInfo(7, 1, 10**18, 0, "open")])),
+    (None, 0, lambda s: s.says(ALL, losses=[LossInfo(7, 1, 10**18, 0, "untracked"), LossInfo(8, 1, 1, 8, "waived")])),
     ("several_ledgers", 0, lambda s: s.says("n1 n2", founding_id=7).says("n3", founding_id=8)),
     ("backup_stalled", 1, lambda s: s.says(ALL, shipping=ShippingInfo(True, 1.0, "", damage="a bad object"))),
     (

@@ -35,6 +35,7 @@ READING = WATCHING | {
     "lookup_transactions",
     "lookup_refusals",
     "audit_subjects",
+    "losses",
 }
 MAY = {
     Role.MONITOR: WATCHING,
@@ -50,6 +51,9 @@ MAY = {
         "replay",  # Its handler asks for the other roles.
         "admit_writes",
         "end_synchronous_backup",
+        "close_loss",
+        "waive_loss",
+        "skip_lost",
         "pause_automation",
         "arm_standby",
         "rejoin",

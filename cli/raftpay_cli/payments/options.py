@@ -26,6 +26,12 @@ STORE_HELP: Final = "A pair of your own, to search by later. Repeatable."
 SEARCH_HELP: Final = "Only those with this pair. Repeatable."
 
 
+def repeat_option(function: _Function) -> _Function:
+    """Add the flag --repeat, which the command receives as `is_repeat`."""
+    help_text = "You are sending this again while a loss is open: a refusal does not spend its id."
+    return click.option("--repeat", "is_repeat", is_flag=True, help=help_text)(function)
+
+
 def metadata_option(help_text: str = STORE_HELP) -> Callable[[_Function], _Function]:
     """Return a decorator that adds --metadata KEY=VALUE. The command receives all pairs as the dict `metadata`."""
     return click.option(

@@ -30,6 +30,7 @@ from raftpay_cli.payments.options import (
     guard_submission,
     id_option,
     metadata_option,
+    repeat_option,
     value_date_option,
     wait_option,
 )
@@ -209,8 +210,9 @@ def show_transaction(settings: CliSettings, transaction_id: str) -> int:
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @click.option("--line", metavar="JSON", help="A single line, instead of FILE.")
 @click.option("--allow-empty", is_flag=True, help="Succeed if there is no line. Without this, that is an error.")
+@repeat_option
 @pass_settings
-def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty: bool) -> int:
+def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty: bool, *, is_repeat: bool) -> int:
     """Make the transactions in FILE, in order. Safe to run again: each id takes effect once.
 
     Each line is a JSON object with one key: transaction, transfer or account. The fields are those of the Python
@@ -229,12 +231,12 @@ def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty
             f"{file or '--line'} is empty: expected a line of JSON for each transaction, transfer or account. Check "
             "the program that wrote it. If there may be nothing to load, add --allow-empty"
         )
-    with open_client(settings, follows_switch=True) as client:
+    with open_client(settings, follows_switch=True, repeats=is_repeat) as client:
         for event, outcome in send(client, events):
             counts[outcome.result.wire_name if outcome else "refused"] += 1
             if not outcome:
-                refused.append(outcome_json(event.id, outcome))
-                report_outcome(event.id, outcome)
+                refused.append(outcome_json(event.id, outcome, is_repeat=is_repeat))
+                report_outcome(event.id, outcome, is_repeat=is_repeat)
     code = ExitCode.REFUSED if refused else ExitCode.OK
     message = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
     if left := len(events) - counts.total():

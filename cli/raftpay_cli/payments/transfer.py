@@ -29,6 +29,7 @@ from raftpay_cli.payments.options import (
     id_option,
     label_rows,
     metadata_option,
+    repeat_option,
     value_date_option,
     wait_option,
 )
@@ -121,6 +122,7 @@ class _TransferArgs:
 @click.option("--closing-debit", is_flag=True, help="With --pending: close the debit account; voiding reopens it.")
 @click.option("--closing-credit", is_flag=True, help="With --pending: close the credit account; voiding reopens it.")
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
+@repeat_option
 @pass_settings
 def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | None, currency: str, **given: Any) -> int:
     """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
@@ -133,6 +135,9 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
     If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
     printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
     """
+    is_repeat = given.pop("is_repeat")
+    if is_repeat and given_id is None:
+        raise click.UsageError("--repeat needs the original --id: under a new one, it would be another payment")
     target, kind = _target(given)
     if given["take_rest"]:
         args = _without_amount(words, currency, has_target=bool(target))
@@ -140,7 +145,7 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
         args = _parse_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
     if kind == TransferFlag.ADJUST and args.amount is None and not given["timeout_s"]:
         raise click.UsageError("--adjust needs the hold's new total as AMOUNT, a --timeout above 0, or both")
-    with open_client(settings, follows_switch=True) as client:
+    with open_client(settings, follows_switch=True, repeats=is_repeat) as client:
         with guard_given_id(given_id):
             unit = _unit(client, args, target)
             # Fetch and cache the decimals now, so that guard_given_id handles a failure to reach the cluster.
@@ -155,7 +160,12 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
         given |= {"debit_account": (hold or args).debit_account, "credit_account": args.credit_account}
         given |= {"id": given_id or new_id(), "amount": amount, "currency": unit or args.currency, "target_id": target}
         return _send(
-            settings, client, transfer_of(given, kind), is_given=given_id is not None, waits=given["wait_for_backup"]
+            settings,
+            client,
+            transfer_of(given, kind),
+            is_given=given_id is not None,
+            is_repeat=is_repeat,
+            waits=given["wait_for_backup"],
         )
 
 
@@ -285,7 +295,9 @@ def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
     return Rejected(f"there is no {missing}, so the currency of {args.amount} is not known: correct the id")
 
 
-def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool, waits: bool) -> int:
+def _send(
+    settings: CliSettings, client: Client, event: Transfer, *, is_given: bool, is_repeat: bool, waits: bool
+) -> int:
     """Send the transfer, print its outcome and return the exit code. `is_given` says whether the user chose the id."""
     with guard_submission(settings, "transfer", event.id, is_given=is_given):
         # `sent_before` tells the client that an earlier run may have sent this id, and that it can still take effect.
@@ -294,7 +306,7 @@ def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: b
             settings.mark_done(f"The transfer {event.id} is in the ledger.")
     record = _look_up(client, event.id) if outcome.is_ok else None
     value = {
-        **outcome_json(event.id, outcome),
+        **outcome_json(event.id, outcome, is_repeat=is_repeat),
         "transfer": None if record is None else record_json(record),
     }
     if outcome.is_ok or settings.is_json:
@@ -303,7 +315,7 @@ def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: b
             *(_facts(record) if record else [("transfer", event.id)]),
         ]
         emit(value, is_json=settings.is_json, table=lambda: [key_value_table(pairs)])
-    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
+    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome, is_repeat=is_repeat)
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:

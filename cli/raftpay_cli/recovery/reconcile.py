@@ -24,6 +24,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
 from raftpay.money.units import units_in
 from raftpay.reconcile.comparison import TransferFate
+from raftpay.reconcile.loss_record import ComparedLoss, try_losses
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.old_ledger import Ancestry, check_old_ledger, old_ledger_in, unchecked
 from raftpay.reconcile.plan import PlanOptions
@@ -31,6 +32,7 @@ from raftpay.reconcile.planner import lost_refusals
 from raftpay.reconcile.report import ReconcileSummary, ReportFiles
 from raftpay.reconcile.report import reconcile as compare
 from raftpay.replica.failed_entries import events_in
+from raftpay.replica.losses import losses_of
 from raftpay.storage.marker_files import read_restore_point
 from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
@@ -38,7 +40,8 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_time, say, table
 from raftpay_cli.recovery.backup import identity_option
-from raftpay_cli.recovery.reconcile_apply import ApplyMode, apply, conclusion
+from raftpay_cli.recovery.reconcile_apply import ApplyMode, Scope, apply, conclusion
+from raftpay_cli.recovery.reconcile_waive import waive
 from raftpay_cli.recovery.recover import to_index_option, unapplied_tables
 from raftpay_cli.settings import CliSettings
 
@@ -51,7 +54,6 @@ _NAMED: Final = 3
 @click.option(
     "--old",
     "olds",
-    required=True,
     multiple=True,
     metavar="DIR|URL",
     help="A data directory of the old cluster (repeat it for all that are left), or a backup target.",
@@ -92,7 +94,7 @@ _NAMED: Final = 3
 )
 @click.option("--no-mistake", is_flag=True, help="The recovery was not meant to undo anything: bring everything back.")
 @click.option("--apply", is_flag=True, help="Show a plan, ask, and bring back what is missing.")
-@click.option("--yes", is_flag=True, help="With --apply: do not ask.")
+@click.option("--yes", is_flag=True, help="With --apply or --waive: do not ask.")
 @click.option("--dry-run", is_flag=True, help="With --apply: only show the plan.")
 @click.option("--keep-going", is_flag=True, help="With --apply: go on after something that the ledger would refuse.")
 @click.option(
@@ -101,16 +103,34 @@ _NAMED: Final = 3
     metavar="ID",
     help="With --apply: bring this back although the plan leaves it to you. Repeatable; 'PREFIX*' names many.",
 )
-@click.option("--skip", multiple=True, metavar="ID", help="With --apply: leave this out. Repeatable; 'PREFIX*' too.")
+@click.option(
+    "--skip",
+    multiple=True,
+    metavar="ID",
+    help="With --apply: leave this out, in later runs too. Repeatable; 'PREFIX*' names many.",
+)
+@click.option(
+    "--trust-ids",
+    is_flag=True,
+    help="No sender has made a lost payment again under another id: bring it back even if an equal one was made since.",
+)
+@click.option(
+    "--waive",
+    metavar="HEX",
+    help="Instead of --old: close the loss of the cluster with this bootstrap id, although payments may be missing.",
+)
+@click.option("--reason", metavar="TEXT", help="With --waive: why, for the audit log.")
 @pass_settings
 def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options are the fields of _ReconcileArgs.
     """List what a recovery has lost, and bring it back.
 
-    Compares the ledger before and after the recovery. Exits with 1 if anything is still missing or differs.
+    Compares the ledger before and after the recovery. Exits with 1 if anything is still missing or differs, or if an
+    earlier loss is still open.
 
-    Only --apply changes the new ledger. It replays what is missing in the original order, with the original ids and
-    authors, and stops before anything that would be refused. It is safe to interrupt and repeat. It requires an open
-    ledger, and a certificate with all roles.
+    --apply replays what is missing in the original order, with the original ids and authors, and stops before anything
+    that would be refused. It is safe to interrupt and repeat. It requires an open ledger, and a certificate with all
+    roles. It closes the loss when nothing is left, if --old names a majority of the old disks. Otherwise the loss stays
+    open until an admin waives it. Without --apply or --waive, nothing is changed.
 
     After a restore to an earlier point, nothing comes back until you name the mistakes. They are then left out, and so
     is every payment that may have depended on them.
@@ -120,6 +140,12 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options a
     raftpay reconcile --old file:///mnt/backup/raftpay --mistake wire-17 --apply
     """
     args = _ReconcileArgs(**options)
+    if args.waive is not None:
+        return waive(settings, parse_bootstrap_id(args.waive), args.reason or "", yes=args.yes)
+    return _compare(settings, args)
+
+
+def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
     with ExitStack() as opened:
         files = None if args.file is None else opened.enter_context(ReportFiles(args.file))
         now = _running(settings, opened) if args.new is None else _stopped(args.new, opened)
@@ -129,6 +155,7 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options a
         is_backup = "://" in args.olds[0]
         suspicion = _suspicion(now, read, is_backup=is_backup)
         gaps = [*unchecked(read, now.ancestry, is_backup=is_backup)]
+        compared = ComparedLoss.of(read, now.ancestry.losses or [])
         undo = partial(
             _mistake_filter, now, args.mistakes, args.unaffected, is_suspect=bool(suspicion) and not args.no_mistake
         )
@@ -139,11 +166,17 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options a
         say(f"Comparing the ledgers up to {format_time(old.time)}")
         if args.apply and isinstance(now.ledger, Client):
             until = TIME_MAX if read.is_of_majority else read.complete_until
-            include, skip = set(args.include), set(args.skip)
-            choices = PlanOptions(certain_until=until, now_ns=now_ns, mistake_filter=undo, include=include, skip=skip)
-            return apply(
-                settings, read, now.ledger, choices, ApplyMode(args.yes, args.dry_run, args.keep_going), gaps=gaps
+            choices = PlanOptions(
+                certain_until=until,
+                now_ns=now_ns,
+                mistake_filter=undo,
+                include=set(args.include),
+                skip=set(args.skip),
+                skipped_before=compared.loss.skipped if compared.loss else (),
+                trusts_ids=args.trust_ids,
             )
+            mode = ApplyMode(args.yes, args.dry_run, args.keep_going)
+            return apply(settings, read, now.ledger, choices, mode, scope=Scope(compared, gaps))
         found = compare(
             old,
             now.ledger,
@@ -151,15 +184,17 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options a
             now_ns=now_ns,
             files=files,
             mistake_filter=mistake_filter,
+            trusts_ids=args.trust_ids,
         )
         if isinstance(now.ledger, Ledger) or now.ledger.status().command_version >= SETTINGS_VERSION:
             for refusal in lost_refusals(old, read.replica.archive, now.ledger):
                 found.missing_refusals.add(refusal.ids[0])
     refusals = [] if is_unnamed else [*_about_refusals(args, found.missing_refusals.count, _cluster_options(settings))]
-    code = ExitCode.OK if found.is_good else ExitCode.REFUSED
+    code = ExitCode.OK if found.is_good and not compared.open_before else ExitCode.REFUSED
     if files is not None:
         settings.mark_done("The ledgers were compared, and the files are written.", code)
     value = {**_summary_json(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}
+    value["is_good"] = code is ExitCode.OK
     emit(value, is_json=settings.is_json, table=lambda: [*_tables(found, gaps), *unapplied_tables(read.unapplied)])
     advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
     for line in (*refusals, *(() if found.is_good else advice), *gaps):
@@ -186,8 +221,18 @@ class _ReconcileArgs:
     keep_going: bool
     include: tuple[str, ...]
     skip: tuple[str, ...]
+    trust_ids: bool
+    waive: str | None
+    reason: str | None
 
     def __post_init__(self) -> None:
+        if self.waive is not None or self.reason is not None:
+            given = {name for name, value in asdict(self).items() if value} - {"yes"}
+            if given != {"waive", "reason"}:
+                raise click.UsageError("--waive and --reason need each other, and go only with --yes")
+            return
+        if not self.olds:
+            raise click.UsageError("Missing option '--old'. If none of the old cluster's data is left, see --waive")
         if self.no_mistake and self.mistakes:
             raise click.UsageError("--mistake and --no-mistake exclude each other")
         if self.unaffected and not self.mistakes:
@@ -226,14 +271,15 @@ def _running(settings: CliSettings, opened: ExitStack) -> _Recovered:
     status = client.status()
     # Ask all nodes for the restore point, because a node that was rebuilt since the restore does not know it.
     points = (node.status.restored_to for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None)
-    ancestry = Ancestry(status.cluster_id, status.founding_id, status.ancestors, status.epoch)
+    ancestry = Ancestry(status.cluster_id, status.founding_id, status.ancestors, status.epoch, try_losses(client))
     return _Recovered(client, ancestry, max([status.restored_to, *points]))
 
 
 def _stopped(path: Path, opened: ExitStack) -> _Recovered:
     found = opened.enter_context(surviving_ledger(survey_disks([path]), _SIZES))
     replica, epoch = found.replica, found.replica.machine.epoch
-    ancestry = Ancestry(found.cluster_id, found.bootstrap_id, [one.origin_id for one in epoch.line[1:]], epoch)
+    ancestors, losses = [one.origin_id for one in epoch.line[1:]], losses_of(epoch, replica.ledger.settings)
+    ancestry = Ancestry(found.cluster_id, found.bootstrap_id, ancestors, epoch, losses)
     return _Recovered(replica.ledger, ancestry, read_restore_point(replica.disk))
 
 

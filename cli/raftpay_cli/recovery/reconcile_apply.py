@@ -1,7 +1,7 @@
 """Implements `raftpay reconcile --apply`: it shows the plan, replays the lost events, and reports what is left."""
 
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import IO, Any, Final, NamedTuple
@@ -11,7 +11,8 @@ from rich.table import Table
 
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.client import Client
-from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.errors import ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.reconcile.loss_record import ComparedLoss
 from raftpay.reconcile.plan import PlanItem, PlanOptions
 from raftpay.reconcile.planner import REDATED, all_missing
 from raftpay.reconcile.replay import (
@@ -41,6 +42,13 @@ class ApplyMode(NamedTuple):
     keep_going: bool
 
 
+class Scope(NamedTuple):
+    """Says what a comparison covers: its loss, and warnings about what could not be compared."""
+
+    compared: ComparedLoss
+    gaps: Sequence[str]
+
+
 def apply(
     settings: CliSettings,
     old: RebuiltLedger,
@@ -48,12 +56,11 @@ def apply(
     choices: PlanOptions,
     mode: ApplyMode,
     *,
-    gaps: Sequence[str],
+    scope: Scope,
 ) -> int:
-    """Plan and replay the lost events, and return the exit code. `gaps` are warnings about what could not be
-    compared."""
+    """Plan and replay the lost events, and return the exit code."""
     with tempfile.TemporaryFile() as kept:
-        return _apply(settings, old, client, choices, mode, gaps=gaps, kept=kept)
+        return _apply(settings, old, client, choices, mode, scope=scope, kept=kept)
 
 
 def conclusion(exception: str, gaps: Sequence[str]) -> str:
@@ -70,7 +77,7 @@ def _apply(
     choices: PlanOptions,
     mode: ApplyMode,
     *,
-    gaps: Sequence[str],
+    scope: Scope,
     kept: IO[bytes],
 ) -> int:
     status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
@@ -104,24 +111,53 @@ def _apply(
         except KeyboardInterrupt:
             say(f"{_RETRY_ADVICE}.")
             raise
-    code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
+    is_reconciled = not (rest.count or rest.left)
+    code = ExitCode.OK if is_reconciled and not scope.compared.open_before else ExitCode.REFUSED
     dropped = dropped_since(plan, rest, read_spooled_plan(kept))
     count = plan.count - rest.count - dropped.count
-    message = "Nothing was changed." if rest is plan else f"Brought back {count:,} of {plan.count:,}."
-    settings.mark_done(message, code)
+    may_record = not mode.dry_run and scope.compared.loss is not None
+    unchanged = "Nothing was brought back." if may_record else "Nothing was changed."
+    settings.mark_done(message := unchanged if rest is plan else f"Brought back {count:,} of {plan.count:,}.", code)
+    state, about_loss = _record(
+        client, scope.compared, choices.skip, is_reconciled=is_reconciled, may_record=may_record
+    )
     value = {
         **_result_json(plan, rest, dropped, refused),
         "unapplied": msgspec.to_builtins(old.unapplied),
-        "unchecked": gaps,
+        "unchecked": scope.gaps,
+        "is_good": code is ExitCode.OK,
+        "loss_state": state,
     }
     lists = [*_listed("refused", refused)]
     for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
         shown = {tuple(item.ids) for item in before}
         lists += _listed(title, [item for item in after if tuple(item.ids) not in shown])
     emit(value, is_json=settings.is_json, table=lambda: [*lists, message])
-    for line in _advice(rest, refused, mode, gaps, is_admitted=bool(status.epoch.is_admitted)):
+    for line in (*_advice(rest, refused, mode, scope.gaps), *about_loss):
         say(line)
+    if code is ExitCode.OK and not status.epoch.is_admitted:
+        say("When nothing else is to come back, let the gateways take writes: `raftpay admit`.")
     return code
+
+
+def _record(
+    client: Client, compared: ComparedLoss, skipped: Collection[str], *, is_reconciled: bool, may_record: bool
+) -> tuple[str | None, list[str]]:
+    """Update the record of the loss. Return its state, or None if it has no record, and what to tell the operator."""
+    if (loss := compared.loss) is None:
+        return None, []
+    try:
+        if may_record and compared.record(client, skipped, is_reconciled=is_reconciled):
+            return "reconciled", ["The loss is closed as reconciled."]
+    except ClientError as error:
+        # The comparison stands, so this must not change the exit code. A reader may run --apply if nothing is missing.
+        return loss.state, [f"The record of the loss may lack this run, and its --skip: {error}"]
+    if loss.is_open and is_reconciled and not compared.is_complete:
+        return loss.state, [
+            "The loss stays open, because this data may not cover all of it. If there is no other, let the senders "
+            f"repeat their payments, and then run `raftpay reconcile --waive {loss.bootstrap_id:x} --reason TEXT`."
+        ]
+    return loss.state, []
 
 
 def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
@@ -136,7 +172,6 @@ def _result_json(
 ) -> dict[str, Any]:
     missing = {*rest.ids, *dropped.ids}
     return {
-        "is_good": not (rest.count or rest.left),
         "plan": {kind.replace(" ", "_"): asdict(tally) for kind, tally in plan.kinds.items()},
         "brought_back": [id_ for id_ in plan.ids if id_ not in missing],
         "waiting": rest.ids,
@@ -177,9 +212,7 @@ def _describe(item: PlanItem) -> str:
     return f"{format_money(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
 
 
-def _advice(
-    rest: PlanSummary, refused: Sequence[PlanItem], mode: ApplyMode, gaps: Sequence[str], *, is_admitted: bool
-) -> Iterator[str]:
+def _advice(rest: PlanSummary, refused: Sequence[PlanItem], mode: ApplyMode, gaps: Sequence[str]) -> Iterator[str]:
     if refused:
         yield "No id was spent. Remove the cause and run this again, or leave it out with --skip ID."
         if not mode.keep_going:
@@ -192,5 +225,3 @@ def _advice(
         but = f", except the {len(rest.omitted):,} that stay out" if rest.omitted else ""
         yield conclusion(but, gaps)
     yield from gaps
-    if not (rest.count or rest.left or is_admitted):
-        yield "When nothing else is to come back, let the gateways take writes: `raftpay admit`."

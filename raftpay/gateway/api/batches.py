@@ -12,6 +12,7 @@ from raftpay.gateway.api.accounts import NewAccount
 from raftpay.gateway.api.transfers import AnyTransferBody, correct_advice
 from raftpay.gateway.fields import Id
 from raftpay.gateway.handlers import ApiInput
+from raftpay.gateway.losses import advise_repeat
 from raftpay.gateway.problems import Problem, refusal
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import BATCH_EVENTS_MAX
@@ -69,4 +70,6 @@ async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
         for item, event in zip(transfers, events, strict=True):
             if item.problem is not None:
                 correct_advice(item.problem, event)
+                if call.is_repeat:
+                    advise_repeat(item.problem)
     return BatchResults(sum(item.problem is not None for item in (*accounts, *transfers)), accounts, transfers)

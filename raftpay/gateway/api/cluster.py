@@ -36,6 +36,13 @@ class NodeView(Struct, omit_defaults=True):
     last_index: Annotated[int | None, Meta(description="The last entry in its log, committed or not.")] = None
 
 
+class LossView(Struct):
+    """A recovery that may have lost acknowledged payments, and that has not been reconciled or waived."""
+
+    bootstrap_id: Annotated[str, Meta(description="Of the cluster that was lost, in hexadecimal.")]
+    lost_after: Timestamp
+
+
 class ClusterView(Struct):
     """The state of the cluster according to its most up-to-date node. Fields are null if no node answers."""
 
@@ -50,6 +57,7 @@ class ClusterView(Struct):
     time: Timestamp
     nodes: list[NodeView]
     relays: Annotated[list[EndpointInfo], Meta(description="The endpoints of all relays.")]
+    open_losses: Annotated[list[LossView], Meta(description="The oldest first. Repeats need one.")]
 
 
 class ActivityParams(ApiInput, frozen=True):
@@ -121,6 +129,11 @@ async def get_cluster(call: ApiCall) -> ClusterView:
         time=timestamp_of(int(diagnosis.time_s * 10**9)),
         nodes=[_node_view(node, best.commit_index if best else 0) for node in nodes],
         relays=best.relays if best else [],
+        open_losses=[
+            LossView(f"{loss.bootstrap_id:x}", timestamp_of(loss.time))
+            for loss in (best.losses if best else [])
+            if loss.is_open
+        ],
     )
 
 

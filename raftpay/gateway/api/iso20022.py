@@ -2,7 +2,8 @@
 
 from typing import Final
 
-from raftpay.gateway.routes import XML, ApiCall, route
+from raftpay.gateway.problems import problem
+from raftpay.gateway.routes import REPEAT, XML, ApiCall, route
 from raftpay.payments.iso20022 import pay_message
 
 _STATUSES: Final = {"final": 200, "pending": 202, "refused": 422}
@@ -20,6 +21,9 @@ async def post_message(call: ApiCall, body: bytes) -> bytes:
     payments may be refused. A message is paid only once, even if it is sent again through any gateway or through
     `raftpay pay`.
     """
+    if call.is_repeat:
+        # A message's report is final only because the ids of its refused payments are spent.
+        raise problem("malformed", f"{REPEAT} does not apply to messages: send it again without", field=REPEAT)
     answer = await pay_message(body, call.client)
     call.status = _STATUSES[answer.state]
     return answer.xml

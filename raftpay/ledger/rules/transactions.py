@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id, is_valid_metadata
-from raftpay.ledger.results import AccountBalances, CreateTransferResult, MovedLeg, Receipt
+from raftpay.ledger.results import AccountBalances, CreateTransferResult, MovedLeg, Receipt, Refusal
 from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
 from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.rules.permissions import is_visible
@@ -85,7 +85,7 @@ class TransactionCreator:
         if result:
             self._legs.roll_back_to(mark)
             tables.record_failure(event.id, result, place)
-            return int(result), _encode(tables.failed_ids[event.id].receipt())
+            return int(result), _encode(Refusal(int(result), place).receipt())
         legs = [transfers.ledger_row(row) for row in range(first, len(transfers))]
         found_details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
         metadata, target = encode_metadata(event.metadata), transfers.find(event.reverses) if event.reverses else None

@@ -74,6 +74,7 @@ class LedgerTables:
         "pendings",
         "prefix",
         "settings",
+        "spends_ids",
         "steps",
         "transaction_id",
         "transfers",
@@ -102,6 +103,8 @@ class LedgerTables:
         # These describe the request being applied: who sent it, the account prefix that the sender is limited to, and
         # the transaction whose legs are being added. Each is "" if there is none.
         self.caller = self.prefix = self.transaction_id = ""
+        # This is False while a repeat is applied, whose refusals leave their ids unused.
+        self.spends_ids = True
         self.steps = 0
         self.on_progress: list[Callable[[], None]] = []
 
@@ -164,7 +167,7 @@ class LedgerTables:
 
         For a transaction, `place` is the number of the leg or condition that failed, counted from 1.
         """
-        if transfer_id not in self.failed_ids:
+        if self.spends_ids and transfer_id not in self.failed_ids:
             refusal = NO_REFUSAL if self.v4_start is None else Refusal(int(result), place, self.caller)
             self.failed_ids[transfer_id] = refusal
             self.transfers.open.failed.append(transfer_id)

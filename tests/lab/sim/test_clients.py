@@ -84,10 +84,11 @@ def test_payers_send_every_kind_of_query() -> None:
     for _ in range(300):
         asyncio.run(queries.draw()(Recorder()))
 
-    # Admins ask for the first two. The rest comes from lab/sim/observers.py and request_generators.py.
+    # Admins ask for the first three. The rest comes from lab/sim/observers.py and request_generators.py.
     assert asked | {
         "list_access",
         "audit_subjects",
+        "losses",
         *("open_holds", "balances", "period", "related_transfers", "value_transfers"),
         "units",
         "clock",  # Its answer does not follow from the log, so the history cannot check it.

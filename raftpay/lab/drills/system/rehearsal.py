@@ -141,13 +141,16 @@ class Rehearsal:
         """Restore the lost payments from the old disks, admit writes, and return the ids that were left out."""
         omitted = self.bring_back(self._notice_loss(), disks, *options)
         # The shop resends every request, because any repeated request must get its original answer.
-        self._admit(self.told())
+        self.sites.live.run("admit", "--yes")
+        self.shop.go_on(self.told())
         return omitted
 
     def bring_back(self, lost: Sequence[SentPayment], disks: Iterable[Path], *options: str) -> list[str]:
         live = self.sites.live
         done = live.run("reconcile", *(f"--old={disk}" for disk in disks), *options, "--apply", "--yes", "--json")
         listed = json.loads(done.stdout)
+        state = listed["loss_state"]
+        self.findings.append(DrillFinding("reconcile closes the loss", state == "reconciled", f"it is {state}"))
         self.findings += reconciled(lost, set(listed["brought_back"]), self._transfers())
         return [one["id"] for one in listed["omitted"]]
 
@@ -158,7 +161,12 @@ class Rehearsal:
         later = [write for write, at_ns in self.shop.told if at_ns > complete_until_ns and not write.is_refused]
         names = {line.id for write in later for line in write.lines}
         self.findings.append(all_listed(lost, names, "came after the time that recover names"))
-        self._admit(later)
+        self.sites.live.run("admit", "--yes")
+        self.shop.go_on(later, as_repeats=True)
+        # Only the operator can say that all senders have repeated their payments, so the loss must still be open.
+        self.notice(self.sites.live, "loss_open")
+        loss = self.sites.live.leader().losses[-1]
+        self.sites.live.run("reconcile", f"--waive={loss.bootstrap_id:x}", "--reason=the shop has repeated", "--yes")
 
     def _notice_loss(self) -> list[SentPayment]:
         if not self.shop.wait_turned_away():
@@ -181,10 +189,6 @@ class Rehearsal:
         oldest_ns = next((at_ns for write, at_ns in self.shop.told if {*write.lines} & {*lost}), last_ns)
         drill_log.lost_age_s = max(drill_log.lost_age_s, (last_ns - oldest_ns) / 1e9)
         return lost
-
-    def _admit(self, repeated: Sequence[ShopRequest]) -> None:
-        self.sites.live.run("admit", "--yes")
-        self.shop.go_on(repeated)
 
     # --- checks that add findings to the report
 

@@ -240,7 +240,7 @@ class Shop(BackgroundLoad):
         self.surprises: list[str] = []
         # The number of customers who are waiting for `go_on`.
         self._waiting = 0
-        self._is_admitted = False
+        self._is_admitted = self._sends_repeats = False
         self._may_go_on: Future[None] = Future()
 
     def rush(self, payments: int, *, at_most_s: float = math.inf) -> None:
@@ -255,12 +255,15 @@ class Shop(BackgroundLoad):
         with self._progress:
             return self._progress.wait_for(lambda: self._waiting == _CUSTOMERS, SILENCE_MAX_S)
 
-    def go_on(self, repeated: Sequence[ShopRequest]) -> None:
-        """Resume after writes are admitted, resending `repeated` first. Raises LocalClusterError if one gets no
-        answer."""
-        self._is_admitted = True
+    def go_on(self, repeated: Sequence[ShopRequest], *, as_repeats: bool = False) -> None:
+        """Resume after writes are admitted, resending `repeated` first. Raises LocalClusterError without an answer.
+
+        With `as_repeats` they have the header Raftpay-Repeat, which needs an open loss.
+        """
+        self._is_admitted, self._sends_repeats = True, as_repeats
         for write in repeated:
             self._send_until_answered(write)
+        self._sends_repeats = False
         self._may_go_on.set_result(None)
 
     def send(self, writes: Sequence[ShopRequest]) -> None:
@@ -319,6 +322,8 @@ class Shop(BackgroundLoad):
         }
         if write.method == "POST" and not is_iso:
             headers["Idempotency-Key"] = write.id
+        if self._sends_repeats and not is_iso:
+            headers["Raftpay-Repeat"] = "true"
         for port in random.sample(self._gateways, len(self._gateways)):
             status, body = fetch(port, write.path, headers, method=write.method, body=write.body)
             if status != NO_REPLY:

@@ -1,0 +1,60 @@
+"""Reads and updates the ledger's record of a loss (replica/losses.py) for `raftpay reconcile`.
+
+A run closes its loss only if it has compared everything that the old cluster can have acknowledged, and nothing is
+left. In every other case the loss stays open until a later run closes it, or an admin waives it.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from raftpay.backup.rebuild import RebuiltLedger
+from raftpay.client import Client
+from raftpay.errors import Rejected
+from raftpay.protocol.recovery import LossInfo
+from raftpay.protocol.requests import SKIPPED_PER_REQUEST_MAX
+
+
+def try_losses(client: Client) -> list[LossInfo] | None:
+    """Return the ledger's losses, or None if the node that answers runs a release that does not record them."""
+    try:
+        return client.losses()
+    except Rejected as error:
+        if error.code != "unsupported":
+            raise
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class ComparedLoss:
+    """Says which of the ledger's losses a comparison is about."""
+
+    # The loss of the cluster whose data was named, or None if the ledger has recorded none for it.
+    loss: LossInfo | None
+    # True if that data has everything that the old cluster can have acknowledged.
+    is_complete: bool
+    # The open losses before this one, which rule out an all-clear.
+    open_before: Sequence[LossInfo]
+
+    @classmethod
+    def of(cls, old: RebuiltLedger, losses: Sequence[LossInfo]) -> "ComparedLoss":
+        place = next((at for at, one in enumerate(losses) if one.bootstrap_id == old.bootstrap_id), len(losses))
+        loss = losses[place] if place < len(losses) else None
+        # A ledger that was closed for its successor acknowledged nothing after its closing entry.
+        is_whole = (old.is_of_majority or old.replica.machine.epoch.successor != 0) and not old.unapplied
+        is_complete = is_whole and loss is not None and old.replica.ledger.time >= loss.time
+        return cls(loss, is_complete, [one for one in losses[:place] if one.is_open])
+
+    def record(self, client: Client, skipped: Collection[str], *, is_reconciled: bool) -> bool:
+        """Remember the skipped ids, close the loss if it is reconciled, and return whether that was done.
+
+        Skipping "*" only postpones everything, so it is not remembered, and the loss stays open. Raises ClientError.
+        """
+        if self.loss is None:
+            return False
+        new = sorted({*skipped} - {*self.loss.skipped, "*"})
+        for first in range(0, len(new), SKIPPED_PER_REQUEST_MAX):
+            client.skip_lost(self.loss.bootstrap_id, new[first : first + SKIPPED_PER_REQUEST_MAX])
+        closes = is_reconciled and self.is_complete and "*" not in skipped and self.loss.state != "reconciled"
+        if closes:
+            client.close_loss(self.loss.bootstrap_id)
+        return closes

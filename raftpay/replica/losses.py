@@ -1,0 +1,68 @@
+"""The record of each recovery that may have lost acknowledged payments, and of how an operator has closed it.
+
+1. A loss begins when a ledger is opened under a new lineage. Its facts are those of that epoch (epochs.py), so nothing
+   has to be written for it, and no crash can forget it.
+2. It is open until a setting says that it was reconciled or waived. If a later recovery loses that setting, it may
+   have lost the reconciled payments too, and the loss is open again.
+3. A loss from before command version 6 is untracked instead of open, because nothing says whether it was reconciled.
+4. Further settings hold the ids that an operator has told `raftpay reconcile` to skip.
+"""
+
+from collections.abc import Mapping, Sequence
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from raftpay.ledger import AuditEvent, SetSetting
+from raftpay.protocol.recovery import LossInfo, LossState
+from raftpay.replica.epochs import Epoch
+
+# The skipped ids are a kind of setting of their own, so that they cannot use up the room for closing a loss.
+_CLOSED: Final = "loss/"
+_SKIPPED: Final = "loss-skipped/"
+
+
+class _Closing(Struct, frozen=True):
+    state: LossState
+    by: str
+    reason: str
+
+
+def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
+    """Return all losses in the history of this ledger, oldest first, without their skipped ids."""
+    losses = list[LossInfo]()
+    # These describe the last cluster that took payments. A standby or a restore that was never opened lost nothing.
+    lost_id, lineage, was_live = 0, epoch.line[0].lineage, False
+    for one in epoch.line:
+        lost_id, was_live = one.origin_id if was_live else lost_id, one.is_open or one.successor != 0
+        if not was_live or one.is_copy:
+            continue
+        if one.lineage != lineage:
+            loss = LossInfo(lost_id, one.index, one.time, lineage, "open" if one.tracks_loss else "untracked")
+            if stored := settings.get(f"{_CLOSED}{lost_id:x}"):
+                closing = msgpack.decode(stored, type=_Closing)
+                loss = replace(loss, state=closing.state, closed_by=closing.by, reason=closing.reason)
+            losses.append(loss)
+        lineage = one.lineage
+    return losses
+
+
+def with_skipped(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
+    prefix = f"{_SKIPPED}{loss.bootstrap_id:x}/"
+    parts = (msgpack.decode(value, type=list[str]) for key, value in settings.items() if key.startswith(prefix))
+    return replace(loss, skipped=tuple(sorted({name for part in parts for name in part})))
+
+
+def closing_event(by: str, bootstrap_id: int, state: LossState, reason: str) -> AuditEvent:
+    """Return the audit event that closes a loss as reconciled or waived."""
+    what = f"{'waive' if state == 'waived' else 'close'}_loss {bootstrap_id:x} {reason}".rstrip()
+    return AuditEvent(by, what, SetSetting(f"{_CLOSED}{bootstrap_id:x}", msgpack.encode(_Closing(state, by, reason))))
+
+
+def skipping_event(by: str, bootstrap_id: int, ids: Sequence[str]) -> AuditEvent:
+    """Return the audit event that records these ids as skipped. Applying it twice records them only once."""
+    value = msgpack.encode(ids)
+    key = f"{_SKIPPED}{bootstrap_id:x}/{blake2b(value, digest_size=12).hexdigest()}"
+    return AuditEvent(by, f"skip_lost {bootstrap_id:x} {' '.join(ids)}", SetSetting(key, value))

@@ -1,0 +1,45 @@
+"""A repeat obeys the usual rules, except that its refusal does not spend its id."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Ledger, Transaction, TransferFlag
+from raftpay.ledger import CreateTransferResult as R
+from raftpay.ledger.results import repeat_sentence
+from raftpay.ledger.types import RepeatTransactions, RepeatTransfers
+from tests.reconcile.test_replay import ACCOUNTS, OTHER, PAID, Live, send
+
+FUNDS = replace(PAID, id="funds", debit_account="bank", credit_account="ann")
+
+
+@pytest.mark.parametrize(
+    ("repeat", "ordinary", "events"),
+    [
+        (RepeatTransfers, CreateTransfers, [PAID]),
+        (RepeatTransfers, CreateTransfers, [replace(OTHER, flags=TransferFlag.LINKED), PAID]),
+        (RepeatTransactions, CreateTransactions, [Transaction("sale", [OTHER, PAID])]),
+        (RepeatTransactions, CreateTransactions, [Transaction("sale", [replace(PAID, flags=TransferFlag.PENDING)])]),
+    ],
+)
+def test_a_refused_repeat_succeeds_once_its_money_is_back(repeat, ordinary, events):
+    ledger, other = Live(), Ledger()
+    for one in (ledger, other):
+        send(one, CreateAccounts(ACCOUNTS))
+
+    refused = send(ledger, repeat(events, "app"))
+    assert refused == send(other, ordinary(events, "app"))
+    answers = send(ledger, FUNDS, repeat(events, "app"), repeat(events, "app"))
+
+    assert [answer.results[-1] for answer in (*refused, *answers)] == [R.EXCEEDS_CREDITS, 0, 0, R.EXISTS]
+
+
+def test_an_ordinary_request_in_the_same_command_still_spends_its_id_and_no_repeat_revives_it():
+    ledger = Live()
+    send(ledger, CreateAccounts(ACCOUNTS), RepeatTransfers([PAID]), PAID, FUNDS)
+    send(ledger, *(replace(OTHER, id=f"seals-{number}") for number in range(30)))
+
+    assert send(ledger, RepeatTransfers([PAID]))[0].results == [R.ID_ALREADY_FAILED]
+
+
+def test_no_refused_repeat_is_advised_to_use_a_new_id():
+    assert [result for result in R if "new id" in repeat_sentence(result)] == []
