@@ -82,6 +82,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the backup is not up to date"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#backup_stalled"
+      - alert: RaftpayBackupNotSynchronous
+        expr: >-
+          max by (job) (raftpay_condition{condition="backup_not_synchronous"} == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: the backup is not synchronous yet"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#backup_not_synchronous"
+      - alert: RaftpayLossOpen
+        expr: >-
+          max by (job) (raftpay_condition{condition="loss_open"} == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a loss of payments has not been reconciled"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#loss_open"
       - alert: RaftpayNodeDown
         expr: >-
           (up{job=~"raftpay.*", job!~".*(gateway|relay).*"} or up{app="raftpay"}) == 0 or raftpay_sample_age_seconds >
@@ -333,6 +349,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the certificate of an operator or a program expires soon"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#client_certificate_expiring"
+      - alert: RaftpayTokenExpiring
+        expr: >-
+          max by (job) (raftpay_condition{condition="token_expiring"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a token expires soon"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#token_expiring"
       - alert: RaftpayUpgradeHeld
         expr: >-
           max by (job) (raftpay_condition{condition="upgrade_held"} == 1)
