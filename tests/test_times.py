@@ -109,14 +109,14 @@ def test_no_length_of_time_may_be_nan_negative_or_of_an_unknown_unit() -> None:
                 option.type.convert(text, option, None)
 
 
-@pytest.mark.parametrize("time", [datetime(2026, 1, 31), datetime(2026, 1, 31, tzinfo=UTC), 1769817600.0, "2026-01-31"])
-def test_the_client_takes_no_time_but_whole_nanoseconds(time: int) -> None:
+@pytest.mark.parametrize("time", [datetime(2026, 1, 31), 1769817600.0, "2026-01-31"])
+def test_the_client_takes_no_time_but_whole_nanoseconds_or_a_datetime_with_its_zone(time: int) -> None:
     hold = Transfer("t", "a", "b", 1, flags=TransferFlag.PENDING, timeout_s=timedelta(hours=1))  # type: ignore[arg-type]
     # Bound, so that the port is ours; nothing is sent to it.
     with socket.create_server(("127.0.0.1", 0)) as own, Client([f"127.0.0.1:{own.getsockname()[1]}"]) as client:
-        with pytest.raises(Rejected, match="time: Expected `int`"):
+        with pytest.raises(Rejected, match=r"time: (Expected `int`|.* with a time zone)"):
             client.balance_at("a", time)
-        with pytest.raises(Rejected, match="time_from: Expected `int`"):
+        with pytest.raises(Rejected, match=r"time_from: (Expected `int`|.* with a time zone)"):
             client.account_transfers(AccountQuery("a", time_from=time))
         with pytest.raises(Rejected, match="timeout_s: Expected `int`"):
             client.create_transfer(hold)

@@ -15,6 +15,7 @@ from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
 from raftpay.protocol import Operation, Operations
 from raftpay.replica.epochs import Epoch
+from raftpay.replica.losses import losses_of, with_skipped
 from raftpay.server import query_replies
 from raftpay.server.account_scope import AccountsUsed
 from raftpay.server.change_feed import changes_after, pre_encode
@@ -51,6 +52,10 @@ class LedgerQuery(NamedTuple):
 def changes_page(ledger: Ledger, at: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
     page = yield from changes_after(ledger, request, at.epoch, at.bootstrap_id, at.prefix)
     return (yield from pre_encode(page))
+
+
+def _losses(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.LossInfo]:
+    return [with_skipped(loss, ledger.settings) for loss in losses_of(at.epoch, ledger.settings)]
 
 
 def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object]:
@@ -116,5 +121,6 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # Any: each operatio
     Operations.related_transfers: LedgerQuery(
         lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), NO_ACCOUNT
     ),
+    Operations.losses: LedgerQuery(_losses, ALL_ACCOUNTS),
     Operations.period: LedgerQuery(lambda ledger, *_: query_replies.period_lock(ledger), NO_ACCOUNT, lambda _: 0),
 }

@@ -36,7 +36,6 @@ from raftpay.protocol import (
     RetryKind,
     TransfersRequest,
 )
-from raftpay.replica.losses import losses_of, with_skipped
 from raftpay.replica.replica import Replica
 from raftpay.server import account_scope, query_replies, requests
 from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
@@ -61,7 +60,7 @@ from raftpay.server.recovery_operations import EpochOperations, LossOperations
 from raftpay.server.relay_positions import RelayOperations
 from raftpay.server.status_reporter import StatusReporter
 from raftpay.server.synchronous_backup import SynchronousBackupOperations
-from raftpay.server.tokens import TokenTracker
+from raftpay.server.tokens import TokenTracker, granted_access
 from raftpay.server.write_replies import RecordReturningCall
 
 # Most requests are limited to this size, because decoding a full message of tiny values would block the event loop.
@@ -299,10 +298,6 @@ def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.Stat
     return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
 
 
-def _losses(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.LossInfo]:
-    return [with_skipped(loss, ledger.settings) for loss in losses_of(at.epoch, ledger.settings)]
-
-
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
     """Return the handler for a query. `rows` tells how many rows a request holds in memory at most, if known."""
 
@@ -343,7 +338,6 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
     Operations.rejoin: OperationHandler(lambda s, *a: s.epochs.rejoin(*a), _ALL, is_guarded=False),
     Operations.replay: OperationHandler(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
     Operations.admit_writes: OperationHandler(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
-    Operations.losses: _query(_losses, _ALL),
     Operations.close_loss: OperationHandler(lambda s, *a: s.after_loss.close_loss(*a), _ALL),
     Operations.waive_loss: OperationHandler(lambda s, *a: s.after_loss.waive_loss(*a), _ALL),
     Operations.skip_lost: OperationHandler(lambda s, *a: s.after_loss.skip_lost(*a), _ALL),
@@ -362,7 +356,7 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each op
         lambda s, call, q: s.relays.report(call, q.report), _NONE, is_guarded=False
     ),
     Operations.steer_relay: OperationHandler(lambda s, *a: s.relays.steer(*a), _ALL),
-    Operations.list_access: OperationHandler(Service._list_access, _ALL),
+    Operations.list_access: OperationHandler(Service._list_access, _ALL, lambda ledger, *_: granted_access(ledger)),
     Operations.add_access: OperationHandler(lambda s, *a: s.admin.add_access(*a), _ALL),
     Operations.remove_access: OperationHandler(lambda s, *a: s.admin.remove_access(*a), _ALL, is_guarded=False),
 }

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from raftpay.errors import StorageError
 from raftpay.ledger import Ledger
@@ -82,21 +83,28 @@ class TokenTracker:
         self._save_if_due()
 
     def access_list(self) -> list[AccessInfo]:
+        """Return the access list, with each token's last use on this node and whether it has expired by now."""
         now_ns = self._now_ns()
         return [
-            AccessInfo(
-                entry.name,
-                entry.plain_role,
-                entry.accounts if entry.role else "",
-                entry.withheld,
-                entry.extra,
-                created_at=granted_at(self._ledger.settings, entry.name),
-                last_used_at=self._used.get(entry.name),
-                expires_at=entry.expires_at or None,
-                is_expired=0 < entry.expires_at <= now_ns,
-            )
-            for entry in self._ledger.access.values()
+            replace(one, last_used_at=self._used.get(one.name), is_expired=0 < (one.expires_at or 0) <= now_ns)
+            for one in granted_access(self._ledger)
         ]
+
+
+def granted_access(ledger: Ledger) -> list[AccessInfo]:
+    """Return the replicated part of the access list, which is the same on every node."""
+    return [
+        AccessInfo(
+            entry.name,
+            entry.plain_role,
+            entry.accounts if entry.role else "",
+            entry.withheld,
+            entry.extra,
+            created_at=granted_at(ledger.settings, entry.name),
+            expires_at=entry.expires_at or None,
+        )
+        for entry in ledger.access.values()
+    ]
 
 
 def expiring_tokens(ledger: Ledger, now_ns: int) -> list[ExpiringClient]:

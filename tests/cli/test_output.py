@@ -90,8 +90,10 @@ ALIKE = {
     ("local", "slow"),
     ("local", "stop"),
     ("standby", "switch"),
-    # These need two sites, and are tried in tests/recovery.
+    # These need two sites, and are tried in tests/failover.
     *(("standby", verb) for verb in ("arm", "disarm", "rejoin")),
+    # It needs a synchronous backup, and is tried in tests/failover.
+    ("backup", "synchronous"),
     # It needs a hold, and is tried in tests/releases.
     ("upgrade", "finish"),
     # These need a relay, and are tried in tests/relay.
@@ -145,6 +147,7 @@ CHANGES = [
     "cert ca --replace --config pay/cluster.toml",
     "cert node n1 --config pay/cluster.toml",
     "cert client till --config pay/cluster.toml",
+    "cert gateway g1 127.0.0.1 --config pay/cluster.toml",
 ]
 
 

@@ -43,7 +43,7 @@ def after_losing(actions, version=6):
 def assert_all_came_back(old, new):
     assert applied(old, new) == ([], PlanSummary())
     assert {key: new.settings.get(key) for key in old.settings} == old.settings
-    assert (len(old.settings), len(old.access)) == (3, 2)
+    assert (len([key for key in old.settings if "shop" not in key]), len(old.access)) == (3, 2)
     assert (new.access, accounts(new)) == (old.access, accounts(old))
     lines = [[event.act for event in events_since(ledger, 0) if event.act] for ledger in (old, new.ledger)]
     assert lines[0] == lines[1][:-1]

@@ -215,12 +215,12 @@ def synchronous(settings: CliSettings, end: bool, target_lost: bool, yes: bool) 
     The mode begins by itself with `synchronous = true` under [backup]. To end it, remove that line from every node's
     file, restart the nodes one by one, and run this with --end. That needs a working target, and is audited.
 
-    The mode is tied to the target in which it began. If that is lost, stop its standby for good. Then write a new
+    The mode is tied to the target in which it began. If that is lost, stop its standby permanently. Then write a new
     target into the cluster file, restart the nodes, and run this with --target-lost.
     """
     if end and target_lost:
         raise click.UsageError("--end and --target-lost cannot be combined: replace the target first")
-    question = "A failover can then lose payments." if end else "Is every standby of the old target stopped for good?"
+    question = "A failover can then lose payments." if end else "Is every standby of the old target stopped permanently?"
     if (end or target_lost) and not yes and not is_confirmed(f"{question} Go on?"):
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED

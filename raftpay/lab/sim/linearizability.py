@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from raftpay.errors import ClientError
 from raftpay.lab.sim.invariants import CommittedEntry
@@ -345,6 +346,10 @@ def _sent(query: RecordedQuery) -> bytes:
 
 def _meaning(query: RecordedQuery, answer: bytes) -> bytes:
     """Normalise an answer for comparison, because the packing of change events depends on when they arrived."""
+    if query.operation is Operations.list_access:
+        # These two fields depend on the answering node and on its clock, rather than on the log.
+        entries = Operations.list_access.reply_decoder.decode(answer)
+        return msgspec.msgpack.encode([replace(one, last_used_at=None, is_expired=False) for one in entries])
     if query.operation is not Operations.packed_changes:
         return answer
     return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
