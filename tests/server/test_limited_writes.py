@@ -32,6 +32,7 @@ from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.protocol import Role
 from raftpay.server.callers import token_hash
 from raftpay.server.group_commit import GroupCommit
+from raftpay.server.proposer import CommandProposer
 from raftpay.server.requests import build_command, check_single_request
 from tests.server.cluster import Cluster, run_scenario, until
 from tests.server.test_admin_operations import level, running
@@ -192,7 +193,7 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
 
                 # The last member reports version 4 while the request waits for its place in the log.
                 submit = GroupCommit.submit
-                monkeypatch.setattr(GroupCommit, "version", 3)
+                monkeypatch.setattr(CommandProposer, "version", 3)
                 monkeypatch.setattr(GroupCommit, "submit", lambda *args: (monkeypatch.undo(), submit(*args)))
                 with pytest.raises(Rejected, match="until every member of the cluster has command version 4"):
                     await new.create_transaction(Transaction("unchecked", [settle("reserve")]))

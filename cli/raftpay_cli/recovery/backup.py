@@ -220,7 +220,7 @@ def synchronous(settings: CliSettings, end: bool, target_lost: bool, yes: bool) 
     """
     if end and target_lost:
         raise click.UsageError("--end and --target-lost cannot be combined: replace the target first")
-    question = "A failover can then lose payments." if end else "Is every standby of the old target stopped permanently?"
+    question = "A failover can then lose payments." if end else "Are the old target's standbys permanently stopped?"
     if (end or target_lost) and not yes and not is_confirmed(f"{question} Go on?"):
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED

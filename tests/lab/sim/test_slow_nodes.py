@@ -64,15 +64,15 @@ def test_a_sick_leader_steps_aside_once_and_no_request_is_left_in_doubt(sicken) 
 def test_a_leader_that_may_not_step_aside_keeps_more_commands_in_flight_on_links_that_have_become_slow() -> None:
     with running() as (simulation, leader):
         configure(simulation, steps_aside=False)
-        commit = leader.process.node.service.group_commit
-        commit._commit = replace(commit._commit, commands_in_flight_max=0)
+        proposer = leader.process.node.service.group_commit.proposer
+        proposer._in_flight_max = 0
         slow_links(simulation, leader)
 
         simulation._wait(8)
 
         assert leader_of(simulation.members) is leader
         assert leader.process.raft.timeouts.distance_us > 100_000
-        assert commit._has_room()
+        assert proposer.has_room()
 
 
 @pytest.mark.parametrize("is_queue", [True, False])

@@ -15,7 +15,8 @@ from raftpay.raft import configurations
 from raftpay.raft.spares import SparePolicy
 from raftpay.raft.timing import clock_replaced
 from raftpay.replica.automatic_steps import pause_event, pause_of, steps_of
-from tests.lab.sim.mutations.operators import Instead, ReadAs, Returns, taken_out
+from raftpay.server.raft_host import ServerRaftHost
+from tests.lab.sim.mutations.operators import Instead, Returns, taken_out
 from tests.lab.sim.test_simulation import FIRST_SEED, explain
 
 pytestmark = pytest.mark.usefixtures("simulator")
@@ -110,7 +111,7 @@ WITHOUT = {
     "a reboot changes nothing": (Returns(SparePolicy._is_gone, True), test_a_rolling_reboot_changes_nothing),
     "no zone gains": (Returns(SparePolicy._gives_majority, False), test_a_spare_in_the_wrong_zone_stays_a_spare),
     "a pause holds": (
-        ReadAs(SparePolicy, "is_paused", lambda _: bool),
+        Returns(ServerRaftHost.is_automation_paused, False),
         test_a_pause_outlasts_wrong_clocks_and_then_expires,
     ),
     "never fewer": (
