@@ -65,7 +65,7 @@ class LossInfo(Struct, frozen=True):
     lineage_before: the lineage that the loss ended.
     state: "open" until it is "reconciled" or "waived". A loss from before release 0.5.0 begins as "untracked".
     closed_by, reason: who closed it, and why it was waived.
-    skipped: the ids and prefixes that `raftpay reconcile` was told to skip. The status leaves them out.
+    skipped: the ids and prefixes that `raftpay reconcile --remember` has skipped. The status leaves them out.
     """
 
     bootstrap_id: int

@@ -1,7 +1,7 @@
 """Reads and updates the ledger's record of a loss (replica/losses.py) for `raftpay reconcile`.
 
-A run closes its loss only if it has compared everything that the old cluster can have acknowledged, and nothing is
-left. In every other case the loss stays open until a later run closes it, or an admin waives it.
+A run closes its loss only if it has compared everything that the old cluster can have acknowledged, and a later run
+would find nothing left. In every other case the loss stays open until a later run closes it, or an admin waives it.
 """
 
 from collections.abc import Collection, Sequence
@@ -44,17 +44,22 @@ class ComparedLoss:
         is_complete = is_whole and loss is not None and old.replica.ledger.time >= loss.time
         return cls(loss, is_complete, [one for one in losses[:place] if one.is_open])
 
-    def record(self, client: Client, skipped: Collection[str], *, is_reconciled: bool) -> bool:
-        """Remember the skipped ids, close the loss if it is reconciled, and return whether that was done.
+    def postponed(self, skipped: Collection[str], *, remembers: bool) -> set[str]:
+        """Return the skipped names that hold for this run only."""
+        return set() if remembers else {*skipped} - {*(self.loss.skipped if self.loss else ())}
 
-        Skipping "*" only postpones everything, so it is not remembered, and the loss stays open. Raises ClientError.
+    def record(self, client: Client, skipped: Collection[str], *, remembers: bool, is_reconciled: bool) -> bool:
+        """Remember the skipped ids if asked to, close the loss if it is reconciled, and return whether it was closed.
+
+        The loss stays open while anything is postponed, because a later run would bring that back. Raises ClientError.
         """
         if self.loss is None:
             return False
-        new = sorted({*skipped} - {*self.loss.skipped, "*"})
+        postponed = self.postponed(skipped, remembers=remembers)
+        new = sorted({*skipped} - {*self.loss.skipped} - postponed)
         for first in range(0, len(new), SKIPPED_PER_REQUEST_MAX):
             client.skip_lost(self.loss.bootstrap_id, new[first : first + SKIPPED_PER_REQUEST_MAX])
-        closes = is_reconciled and self.is_complete and "*" not in skipped and self.loss.state != "reconciled"
+        closes = is_reconciled and self.is_complete and not postponed and self.loss.state != "reconciled"
         if closes:
             client.close_loss(self.loss.bootstrap_id)
         return closes

@@ -73,7 +73,7 @@ class PlanOptions:
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()
-    # What earlier runs were told to skip. Only the same name, or an item's full id, in `include` overrides it.
+    # What earlier runs skipped with --remember. Only the same name, or an item's full id, in `include` overrides it.
     skipped_before: Collection[str] = ()
     # True if senders never make a payment again under another id, so an equal payment since is no reason for doubt.
     trusts_ids: bool = False

@@ -170,7 +170,9 @@ class _Planner(LedgerComparison):
         if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not PlanVerdict.OMITTED:
             item = item.with_verdict(PlanVerdict.OMITTED, "You named it with --skip")
         elif item.verdict is not PlanVerdict.OMITTED and self._choices.was_skipped(item.ids):
-            item = item.with_verdict(PlanVerdict.OMITTED, "An earlier run skipped it. To undo that, --include its id")
+            item = item.with_verdict(
+                PlanVerdict.OMITTED, "It was skipped with --remember. To undo that, --include its id"
+            )
         if item.verdict is not PlanVerdict.BRING and item.kind != _REPEATS:
             self._differs_from = min([self._differs_from, *map(self._counted_on, item.records)])
             self._absent.update((record.id, item.verdict) for record in item.records)

@@ -101,10 +101,16 @@ def test_after_a_second_disaster_there_is_no_all_clear_until_the_first_is_closed
         assert (code, f"{earlier.bootstrap_id:x}" in findings["loss_open"]) == (0, True)
 
         # Neither a plan, nor postponing everything, nor a minority of the disks closes the loss.
-        assert live.apply(first.old, "--dry-run", "--skip=in", "--skip=o*")[1]["loss_state"] == "open"
+        assert live.apply(first.old, "--dry-run", "--skip=in", "--skip=o*", "--remember")[1]["loss_state"] == "open"
         assert live.apply(first.old, "--skip=*")[1]["loss_state"] == "open"
-        assert live.losses()[0].skipped == ()
-        code, done = live.apply(first.old[:1], "--skip=other", "--include=*")
+
+        # A skip holds for one run, unless it is remembered.
+        said = live.run("reconcile", *first.old, "--apply", "--yes", "--no-mistake", "--skip=o*")
+        assert (said.exit_code, "again with --remember" in " ".join(said.stderr.split())) == (0, True)
+        assert (live.losses()[0].state, live.losses()[0].skipped) == ("open", ())
+        assert_usage_error(live.run("reconcile", *first.old, "--apply", "--skip=*", "--remember"), "needs --skip")
+        code, done = live.apply(first.old[:1], "--skip=other", "--remember", "--include=*")
+        assert done["brought_back"] == ["out"]
         assert (code, done["loss_state"]) == (0, "open")
 
         code, done = live.apply(first.old)

@@ -107,8 +107,9 @@ _NAMED: Final = 3
     "--skip",
     multiple=True,
     metavar="ID",
-    help="With --apply: leave this out, in later runs too. Repeatable; 'PREFIX*' names many.",
+    help="With --apply: leave this out of this run. Repeatable; 'PREFIX*' names many.",
 )
+@click.option("--remember", is_flag=True, help="With --skip: leave it out of later runs too, so the loss can close.")
 @click.option(
     "--trust-ids",
     is_flag=True,
@@ -175,7 +176,7 @@ def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
                 skipped_before=compared.loss.skipped if compared.loss else (),
                 trusts_ids=args.trust_ids,
             )
-            mode = ApplyMode(args.yes, args.dry_run, args.keep_going)
+            mode = ApplyMode(args.yes, args.dry_run, args.keep_going, args.remember)
             return apply(settings, read, now.ledger, choices, mode, scope=Scope(compared, gaps))
         found = compare(
             old,
@@ -221,6 +222,7 @@ class _ReconcileArgs:
     keep_going: bool
     include: tuple[str, ...]
     skip: tuple[str, ...]
+    remember: bool
     trust_ids: bool
     waive: str | None
     reason: str | None
@@ -243,6 +245,8 @@ class _ReconcileArgs:
             )
         if not self.apply and any((self.yes, self.dry_run, self.keep_going, self.include, self.skip)):
             raise click.UsageError("--yes, --dry-run, --keep-going, --include and --skip need --apply")
+        if self.remember and (not self.skip or "*" in self.skip):
+            raise click.UsageError("--remember needs --skip with ids or prefixes. '*' alone cannot be remembered")
 
 
 def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) -> Iterator[str]:

@@ -40,6 +40,7 @@ class ApplyMode(NamedTuple):
     yes: bool
     dry_run: bool
     keep_going: bool
+    remembers: bool
 
 
 class Scope(NamedTuple):
@@ -115,12 +116,9 @@ def _apply(
     code = ExitCode.OK if is_reconciled and not scope.compared.open_before else ExitCode.REFUSED
     dropped = dropped_since(plan, rest, read_spooled_plan(kept))
     count = plan.count - rest.count - dropped.count
-    may_record = not mode.dry_run and scope.compared.loss is not None
-    unchanged = "Nothing was brought back." if may_record else "Nothing was changed."
+    unchanged = "Nothing was changed." if mode.dry_run or scope.compared.loss is None else "Nothing was brought back."
     settings.mark_done(message := unchanged if rest is plan else f"Brought back {count:,} of {plan.count:,}.", code)
-    state, about_loss = _record(
-        client, scope.compared, choices.skip, is_reconciled=is_reconciled, may_record=may_record
-    )
+    state, about_loss = _record(client, scope.compared, choices.skip, mode, is_reconciled=is_reconciled)
     value = {
         **_result_json(plan, rest, dropped, refused),
         "unapplied": msgspec.to_builtins(old.unapplied),
@@ -141,23 +139,29 @@ def _apply(
 
 
 def _record(
-    client: Client, compared: ComparedLoss, skipped: Collection[str], *, is_reconciled: bool, may_record: bool
+    client: Client, compared: ComparedLoss, skipped: Collection[str], mode: ApplyMode, *, is_reconciled: bool
 ) -> tuple[str | None, list[str]]:
     """Update the record of the loss. Return its state, or None if it has no record, and what to tell the operator."""
     if (loss := compared.loss) is None:
-        return None, []
+        return None, ["--remember had no effect, because the ledger has no record of this loss."] * mode.remembers
     try:
-        if may_record and compared.record(client, skipped, is_reconciled=is_reconciled):
+        if not mode.dry_run and compared.record(client, skipped, remembers=mode.remembers, is_reconciled=is_reconciled):
             return "reconciled", ["The loss is closed as reconciled."]
     except ClientError as error:
         # The comparison stands, so this must not change the exit code. A reader may run --apply if nothing is missing.
-        return loss.state, [f"The record of the loss may lack this run, and its --skip: {error}"]
+        return loss.state, [f"The record of the loss may lack this run{', and its --skip' * mode.remembers}: {error}"]
+    lines = []
+    if loss.is_open and (postponed := compared.postponed(skipped, remembers=mode.remembers)):
+        lines.append(
+            "The loss stays open, because --skip holds for this run only: a later one may bring that back."
+            + " To leave it out permanently, run this again with --remember." * ("*" not in postponed)
+        )
     if loss.is_open and is_reconciled and not compared.is_complete:
-        return loss.state, [
+        lines.append(
             "The loss stays open, because this data may not cover all of it. If there is no other, let the senders "
             f"repeat their payments, and then run `raftpay reconcile --waive {loss.bootstrap_id:x} --reason TEXT`."
-        ]
-    return loss.state, []
+        )
+    return loss.state, lines
 
 
 def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:

@@ -186,7 +186,8 @@ def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
     done = live.run("reconcile", *options, codes=(0, 1))
     now.findings += listed_outcomes(holds.outcomes, json.loads(done.stdout), done.returncode)
     now.shop.send(holds.refunds)
-    live.run("reconcile", *options, *(f"--skip={one['id']}" for one in json.loads(done.stdout)["left"]))
+    skips = [f"--skip={one['id']}" for one in json.loads(done.stdout)["left"]]
+    live.run("reconcile", *options, *skips, *(["--remember"] if skips else []))
     now.shop.forget({id_ for id_, outcome in holds.outcomes.items() if outcome != "brought_back"})
     ids = [direct.transfer(number).id for number in direct.acknowledged()]
     missing = [id_ for id_, found in zip(ids, live.node_reader().transfers(ids), strict=True) if found is None]
