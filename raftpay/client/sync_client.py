@@ -210,14 +210,31 @@ class Client:
     refund = _transferring(AsyncClient.refund)
 
     def create(
-        self, request: Account | Transfer | Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        request: Account | Transfer | Transaction,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> Outcome[CreateAccountResult | CreateTransferResult]:
         """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
         if isinstance(request, Account):
-            return self.create_account(request, deadline_s=deadline_s, sent_before=sent_before)
+            return self._create(
+                self._client.account_creation,
+                [request],
+                lambda client: client.create(
+                    request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+                ),
+                deadline_s,
+                sent_before=sent_before,
+            )
         if isinstance(request, Transaction):
-            return self.create_transaction(request, deadline_s=deadline_s, sent_before=sent_before)
-        return self.create_transfer(request, deadline_s=deadline_s, sent_before=sent_before)
+            return self.create_transaction(
+                request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+        return self.create_transfer(
+            request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     def create_transactions(
         self,

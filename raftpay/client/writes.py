@@ -104,11 +104,14 @@ class WriteMethods(ClientCore):
         timeout_s: int,
         deadline_s: float | None = None,
         sent_before: bool = False,
+        wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
         """Reserve an amount until it is captured or voided. It expires after `timeout_s` seconds, or never for 0."""
         transfer = Transfer.hold(id, debit_account, credit_account, amount, timeout_s=timeout_s, **details)
-        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+        return await self.create_transfer(
+            transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     async def capture(
         self,
@@ -119,11 +122,14 @@ class WriteMethods(ClientCore):
         keep_rest: bool = False,
         deadline_s: float | None = None,
         sent_before: bool = False,
+        wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
         """Pay all of a hold, or `amount` of it, under the new `id`. The rest is released, unless `keep_rest` is set."""
         transfer = Transfer.capture(id, hold_id, amount, keep_rest=keep_rest, **details)
-        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+        return await self.create_transfer(
+            transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     async def void(
         self,
@@ -132,11 +138,14 @@ class WriteMethods(ClientCore):
         *,
         deadline_s: float | None = None,
         sent_before: bool = False,
+        wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
         """Release what a hold still reserves, under the new `id`."""
         transfer = Transfer.void(id, hold_id, **details)
-        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+        return await self.create_transfer(
+            transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     async def refund(
         self,
@@ -146,21 +155,35 @@ class WriteMethods(ClientCore):
         *,
         deadline_s: float | None = None,
         sent_before: bool = False,
+        wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
         """Send back all of a transfer or capture, or `amount` of it, under the new `id`."""
         transfer = Transfer.refund(id, transfer_id, amount, **details)
-        return await self.create_transfer(transfer, deadline_s=deadline_s, sent_before=sent_before)
+        return await self.create_transfer(
+            transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     async def create(
-        self, request: Account | Transfer | Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+        self,
+        request: Account | Transfer | Transaction,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
     ) -> Outcome[CreateAccountResult | CreateTransferResult]:
         """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
         if isinstance(request, Account):
-            return await self.create_account(request, deadline_s=deadline_s, sent_before=sent_before)
+            creation = self.account_creation
+            create = partial(self._create_backed_up, creation) if wait_for_backup else creation.create
+            return (await create([request], deadline_s, sent_before=sent_before))[0]
         if isinstance(request, Transaction):
-            return await self.create_transaction(request, deadline_s=deadline_s, sent_before=sent_before)
-        return await self.create_transfer(request, deadline_s=deadline_s, sent_before=sent_before)
+            return await self.create_transaction(
+                request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+        return await self.create_transfer(
+            request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     async def create_transactions(
         self,

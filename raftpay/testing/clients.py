@@ -121,7 +121,8 @@ class InMemoryClient(_LedgerControls, Client):
     ledger: the `ledger` of another in-memory client, to share it. By default the client gets a new, empty one.
 
     It may do everything, like a client of a cluster without TLS. Methods about nodes, tokens and recovery, such as
-    `status`, raise Rejected. Concurrent calls that share a request also share an injected failure.
+    `status`, raise Rejected. A wait for the backup succeeds at once. Concurrent calls that share a request also share
+    an injected failure.
     """
 
     def __init__(self, ledger: InMemoryLedger | None = None) -> None:

@@ -110,6 +110,8 @@ class InMemoryLedger:
             self._query(call, changes_page, request, None)
         elif operation is Operations.clock:
             call.answer(LedgerClock(self._now_ns(), period_lock(self._ledger).offset_minutes))
+        elif operation is Operations.wait_for_backup:
+            call.answer(self._command_count)
         elif operation is Operations.greet:
             call.answer(Welcome(standing=LedgerState.LIVE.value, roles=tuple(role.value for role in Role)))
         else:

@@ -132,19 +132,21 @@ def repeat_everywhere(live, web):
     repeat = {"Raftpay_Lineage": cluster["lineage"], "Raftpay_Repeat": "true"}
     for path, sent in (("/v1/transfers/out", body), ("/v1/transactions/out", {"legs": [body]})):
         assert web("PUT", path, sent, **repeat).verdict == (409, "exceeds_credits", "not_this_time", "same_id")
-    batch = web("POST", "/v1/batches", {"transfers": [{"id": "out", **body}]}, **repeat)
+    batch = web("POST", "/v1/batches", {"transfers": [{"id": "out", **body}]}, Raftpay_Wait="backup", **repeat)
     assert batch["transfers"][0]["problem"]["retry"] == "same_id"
     assert web("POST", "/v1/iso20022", b"<a/>", Content_Type="application/xml", **repeat).status == 400
     assert web("PUT", "/v1/transfers/out", body, Raftpay_Repeat="yes").status == 400
     line = '{"transfer":{"id":"out","debit_account":"ann","credit_account":"b","amount_minor":5}}'
-    for words in (["transfer", "ann", "b", "0.05", "--id=out"], ["transaction", "load", "--line", line]):
+    transfer = ["transfer", "ann", "b", "0.05", "--id=out"]
+    for words in (transfer, [*transfer, "--wait-for-backup"], ["transaction", "load", "--line", line]):
         done = live.run(*words, "--repeat")
         assert (done.exit_code, "not spent" in " ".join(done.stderr.split())) == (1, True), done.output
     with Client(live.addresses, repeats=True) as client:
         assert client.create_transaction(Transaction("sale", [LOST[1]])).leg == 0
         assert client.lookup_refusals(["out", "sale"]) == [0, 0]
         assert [one.result.wire_name for one in client.create_transfers(LOST[1::-1])] == ["exceeds_credits", "created"]
-    assert web("PUT", "/v1/transfers/out", body, **repeat).status == 201
+    assert web("PUT", "/v1/transfers/out", body, Raftpay_Wait="backup", **repeat).status == 201
+    assert live.run("transfer", "a", "b", "0.07", "--id=other", "--repeat", "--wait-for-backup").exit_code == 0
     assert web("PUT", "/v1/transfers/new", body, Raftpay_Lineage=cluster["lineage"]).verdict[3] == "new_id"
 
 

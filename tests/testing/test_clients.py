@@ -353,3 +353,19 @@ def test_it_needs_only_the_libraries_of_the_client_and_no_port(processes, monkey
     done = subprocess.run([sys.executable, "-c", WITH_THE_CLIENT_ALONE], capture_output=True, text=True, timeout=60)
 
     assert (done.stdout, done.stderr) == ("hold.expired\n", "")
+
+
+def test_a_wait_for_the_backup_succeeds_at_once():
+    with InMemoryClient() as client:
+        outcomes = [
+            *(client.create(Account(name, "EUR"), wait_for_backup=True) for name in "ab"),
+            client.create(Transfer("t", "a", "b", 5), wait_for_backup=True),
+            client.create(Transaction("x", [Transfer("", "a", "b", 5)]), wait_for_backup=True),
+            *(client.hold(id_, "a", "b", 5, timeout_s=0, wait_for_backup=True) for id_ in ("h1", "h2")),
+            client.capture("c", "h1", wait_for_backup=True),
+            client.void("v", "h2", wait_for_backup=True),
+            client.refund("r", "t", wait_for_backup=True),
+        ]
+        client.wait_for_backup()
+
+    assert [one.result.wire_name for one in outcomes] == ["created"] * 9
