@@ -14,7 +14,7 @@ from raftpay.admin.discovery import ledger_addresses, try_status
 from raftpay.app.views import names_of
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, TransactionRecord, TransferRecord
-from raftpay.ledger.results import Result, ResultClass, repeat_sentence
+from raftpay.ledger.results import Result, repeat_sentence, spends_id
 from raftpay.ledger.types import AccountFlag, TransferFlag
 from raftpay_cli.amounts import use_units
 from raftpay_cli.exits import ExitCode
@@ -105,8 +105,7 @@ def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]
 
 
 def _sentence(result: Result, *, is_repeat: bool) -> str:
-    is_unspent = is_repeat and result.result_class is ResultClass.STATE
-    return repeat_sentence(result) if is_unspent and result.wire_name != "id_already_failed" else result.sentence
+    return repeat_sentence(result) if is_repeat and spends_id(result) else result.sentence
 
 
 def outcome_json(event_id: str, outcome: Outcome[Result], *, is_repeat: bool = False) -> dict[str, Any]:

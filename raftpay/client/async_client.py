@@ -33,8 +33,8 @@ class AsyncClient(AdminMethods, ReadMethods, ReportMethods, WriteMethods):
     lineage: `status().epoch.lineage` as an earlier run of your program saw it. Writes then raise BooksRestored if
         payments may have been lost since. By default that holds only from the client's first call on.
     repeats: True for a client that sends its transfers and transactions again after a loss. A refusal then does not
-        spend the id, so send the same id again later, although the result's sentence advises a new one. Such writes
-        are rejected unless a loss is open.
+        spend the id, so send the same id again later. `outcome.sentence` and `raise_for_refusal` say so, but
+        `outcome.result.sentence` is written for ordinary requests. Such writes are rejected unless a loss is open.
 
     A refused event raises nothing: check its Outcome. Calls raise NotCommitted (no attempt of this client took effect),
     OutcomeUnknown (it may have taken effect: send it again with the same ids) or Rejected (the request is invalid).

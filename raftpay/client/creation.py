@@ -89,6 +89,7 @@ class EventCreation(Generic[Event, ResultKind]):
         outcomes = self._outcomes(answers)
         if outcomes.are_ok:
             return outcomes
+        outcomes._are_repeats = not self._spends_ids
         if self.kind.results.unknown_in(outcomes.numbers):
             self.mark_in_doubt(events)
             check_known(self.kind.results, outcomes.numbers)

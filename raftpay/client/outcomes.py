@@ -2,7 +2,7 @@
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final, Generic, Self, TypeVar, overload
 
@@ -16,6 +16,7 @@ from raftpay.ledger import (
     OperatorResult,
     Result,
 )
+from raftpay.ledger.results import repeat_sentence, spends_id
 
 ResultKind = TypeVar("ResultKind", bound=Result)
 OutcomeKind = TypeVar("OutcomeKind", bound=Result, covariant=True)
@@ -24,8 +25,8 @@ OutcomeKind = TypeVar("OutcomeKind", bound=Result, covariant=True)
 class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
     """The result of one event. It is true if the event is in effect, and false if the ledger refused it.
 
-    result: an enum member with `wire_name`, `result_class` and a `sentence` that says what to do. Compare it or use
-        `is_ok`: it is an integer, and CREATED is 0.
+    result: an enum member with `wire_name`, `result_class` and a general `sentence`. Compare it or use `is_ok`: it is
+        an integer, and CREATED is 0.
     timestamp: the event's time in nanoseconds since the epoch; for `exists`, the time of this retry.
     reason: with `id_already_failed`, the result that refused the id at first. None otherwise, if an older release or
         (for a limited token) another caller spent the id, or if the deadline passed before a node told it.
@@ -40,6 +41,11 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
         """Whether the event is in effect, because of this request or an earlier one with the same id."""
         return self.result.is_ok
 
+    @property
+    def sentence(self) -> str:
+        """What happened and what to do. Unlike `result.sentence`, it is also right for a client with `repeats`."""
+        return self.result.sentence
+
     def __bool__(self) -> bool:
         return self.result.is_ok
 
@@ -51,7 +57,19 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
 
     def _describe(self) -> str:
         first = "" if self.reason is None else f", at first {self.reason.wire_name}"
-        return f"{self.result.wire_name}{first}. {self.result.sentence}"
+        return f"{self.result.wire_name}{first}. {self.sentence}"
+
+
+class _RefusedRepeat(Outcome[OutcomeKind], frozen=True, gc=False):
+    """The outcome of a repeat whose refusal has left its id unspent."""
+
+    @property
+    def sentence(self) -> str:
+        return repeat_sentence(self.result)
+
+
+def _repeat_outcome(result: ResultKind, timestamp: int, reason: ResultKind | None) -> Outcome[ResultKind]:
+    return (_RefusedRepeat if spends_id(result) else Outcome)(result, timestamp, reason)
 
 
 class ResultTable(Generic[ResultKind]):
@@ -86,11 +104,12 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
     numbers: the result numbers, a byte each, to count them or pass them on.
     """
 
-    __slots__ = ("_parts", "_reasons", "_starts", "_table", "are_ok", "numbers")
+    __slots__ = ("_are_repeats", "_parts", "_reasons", "_starts", "_table", "are_ok", "numbers")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
         """`parts` has a pair for each request: the timestamp of its first event, and its result numbers."""
         self._table, self._parts = table, parts
+        self._are_repeats = False
         self._reasons: dict[int, ResultKind | None] = {}
         # `_starts` holds the position of each part's first event.
         if len(parts) == 1:
@@ -100,6 +119,10 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
             self._starts = [0, *accumulate(len(numbers) for _, numbers in parts)]
         self.are_ok: Final = not self.numbers.lstrip(table.ok)
 
+    @property
+    def _make(self) -> Callable[[ResultKind, int, ResultKind | None], Outcome[ResultKind]]:
+        return _repeat_outcome if self._are_repeats else Outcome
+
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
         """Yield the position and the Outcome of each refused event."""
         members, find = self._table.members, self._table.refusal.finditer
@@ -108,7 +131,7 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
                 offset = found.start()
                 yield (
                     start + offset,
-                    Outcome(members[numbers[offset]], timestamp + offset, self._reasons.get(start + offset)),
+                    self._make(members[numbers[offset]], timestamp + offset, self._reasons.get(start + offset)),
                 )
 
     def raise_for_refusal(self) -> Self:
@@ -133,17 +156,17 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
             return [self[position] for position in range(*index.indices(len(self)))]
         number = self.numbers[index]
         if index == 0:
-            return Outcome(self._table.members[number], self._parts[0][0], self._reasons.get(0))
+            return self._make(self._table.members[number], self._parts[0][0], self._reasons.get(0))
         position = index if index >= 0 else index + len(self.numbers)
         part = bisect_right(self._starts, position) - 1
         timestamp = self._parts[part][0] + position - self._starts[part]
-        return Outcome(self._table.members[number], timestamp, self._reasons.get(position))
+        return self._make(self._table.members[number], timestamp, self._reasons.get(position))
 
     def __iter__(self) -> Iterator[Outcome[ResultKind]]:
-        members, reason_at = self._table.members, self._reasons.get
+        members, reason_at, make = self._table.members, self._reasons.get, self._make
         for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
             for offset, number in enumerate(numbers):
-                yield Outcome(members[number], timestamp + offset, reason_at(start + offset))
+                yield make(members[number], timestamp + offset, reason_at(start + offset))
 
     def __eq__(self, other: object) -> bool:
         return list(self) == list(other) if isinstance(other, Sequence) else NotImplemented

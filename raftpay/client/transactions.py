@@ -36,6 +36,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.command_codec import encode_transactions, scan_transactions
+from raftpay.ledger.results import repeat_sentence, spends_id
 from raftpay.ledger.row import CONTINUING, FORCED, PENDING, POST, TAKE_REST
 from raftpay.ledger.system_rows import successors_max
 from raftpay.protocol import Operations
@@ -68,6 +69,14 @@ class TransactionOutcome(Outcome[CreateTransferResult], frozen=True, gc=False):
     def _describe(self) -> str:
         places = {"leg": self.leg, "condition": self.condition}
         return "".join(f"{name} {at}: " for name, at in places.items() if at is not None) + super()._describe()
+
+
+class _RefusedRepeat(TransactionOutcome, frozen=True, gc=False):
+    """The outcome of a repeated transaction whose refusal has left its id unspent."""
+
+    @property
+    def sentence(self) -> str:
+        return repeat_sentence(self.result)
 
 
 class TransactionOutcomes(Outcomes[CreateTransferResult]):
@@ -103,7 +112,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
         )
 
     def _outcome(self, *fields: Any) -> TransactionOutcome:
-        return TransactionOutcome(*fields)
+        return (_RefusedRepeat if self._are_repeats and spends_id(fields[0]) else TransactionOutcome)(*fields)
 
     def __iter__(self) -> Iterator[TransactionOutcome]:
         return (self[position] for position in range(len(self)))

@@ -396,6 +396,11 @@ _OF_CONDITIONS: Final = (
 )
 
 
+def spends_id(result: Result) -> bool:
+    """Return whether this refusal spends the id of an ordinary request. It does not spend that of a repeat."""
+    return result.result_class is STATE and result is not CreateTransferResult.ID_ALREADY_FAILED
+
+
 def repeat_sentence(result: Result) -> str:
     """Return the explanation of a repeat's refusal, in place of the usual advice to use a new id."""
     cause = result.sentence.partition(":")[0].rstrip(".").removesuffix(", under a new id")

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from raftpay import Account, AccountFlag, Client, Rejected, Transaction, Transfer
+from raftpay import Account, AccountFlag, Client, Refused, Rejected, Transaction, Transfer
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.gateway.gateway import GatewayOptions
@@ -142,7 +142,12 @@ def repeat_everywhere(live, web):
         done = live.run(*words, "--repeat")
         assert (done.exit_code, "not spent" in " ".join(done.stderr.split())) == (1, True), done.output
     with Client(live.addresses, repeats=True) as client:
-        assert client.create_transaction(Transaction("sale", [LOST[1]])).leg == 0
+        sale, out = client.create_transactions([Transaction("sale", [LOST[1]])]), client.create_transfers([LOST[1]])
+        assert sale[0].leg == 0
+        for refused in (sale, sale[0], out, out[0], *out):
+            with pytest.raises(Refused, match="not spent: send it again under the same id") as raised:
+                refused.raise_for_refusal()
+            assert "new id" not in str(raised.value)
         assert client.lookup_refusals(["out", "sale"]) == [0, 0]
         assert [one.result.wire_name for one in client.create_transfers(LOST[1::-1])] == ["exceeds_credits", "created"]
     assert web("PUT", "/v1/transfers/out", body, Raftpay_Wait="backup", **repeat).status == 201
