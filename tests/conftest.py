@@ -104,7 +104,7 @@ def own_cluster(processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry that is under way when the deadline passes turns "it did not happen" into "unknown", and rightly so."""
     for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "FOLLOW_PAUSE_S"):
-        monkeypatch.setattr(f"raftpay.client.routing.{name}", 3600.0)
+        monkeypatch.setattr(f"raftpay.client.retries.{name}", 3600.0)
 
 
 @pytest.fixture(scope="session", autouse=True)

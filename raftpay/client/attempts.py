@@ -1,6 +1,6 @@
 """The client's retry loop: it sends a request, waits for the reply, and retries as the request's RetryState decides.
 
-routing.py decides what a reply or a failure means. This module does the I/O, and is the only one that pauses between
+retries.py decides what a reply or a failure means. This module does the I/O, and is the only one that pauses between
 attempts.
 """
 
@@ -10,7 +10,8 @@ from typing import Final
 
 from raftpay.client.connection import Connection, ConnectionPool, OnReply, ReplyOrError, TokenRefusedError
 from raftpay.client.live_ledger import COPY_SKIP_REASON
-from raftpay.client.routing import Decision, GiveUp, Retry, RetryState, Router
+from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
+from raftpay.client.routing import Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
 # Builds the parameters anew for each attempt, because a shared request drops the events of callers that gave up.

@@ -29,7 +29,8 @@ from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, Event
 from raftpay.client.attempts import Sent, send_with_retries, try_send
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.in_doubt import InDoubtIds
-from raftpay.client.routing import ASK_AGAIN, SEND_AGAIN, RetryState, Router
+from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, RetryState
+from raftpay.client.routing import Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.protocol import LookupRequest, Operation, Read

@@ -19,7 +19,8 @@ from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.connection import ConnectionPool
 from raftpay.client.read_routing import NodeDiscovery
-from raftpay.client.routing import RetryState, Router
+from raftpay.client.retries import RetryState
+from raftpay.client.routing import Router
 from raftpay.errors import ClientError, ConfigError, ProtocolError
 from raftpay.ledger import Change, ChangePage
 from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest, RetryKind

@@ -1,4 +1,4 @@
-"""The client's connection to one node, and its pool of connections. Retries are decided elsewhere (routing.py).
+"""The client's connection to one node, and its pool of connections. Retries are decided elsewhere (retries.py).
 
 Responses are matched by message id, so they may arrive in any order. A connection that receives nothing for
 `silence_s_max` while responses are due counts as lost, because a stopped process keeps its sockets open for ever. The

@@ -1,6 +1,7 @@
 """The base of AsyncClient: its settings, its per-loop session, the query options, and the code that sends a request.
 
-routing.py decides where a request goes and whether it is retried. batchers.py lets concurrent calls share requests.
+routing.py decides where a request goes, and retries.py whether it is retried. batchers.py lets concurrent calls share
+requests.
 """
 
 import asyncio
@@ -35,7 +36,8 @@ from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.leader_probe import LeaderProbe
 from raftpay.client.live_ledger import KnownLedger
 from raftpay.client.read_routing import DEADLINE_S_MIN, NodeDiscovery
-from raftpay.client.routing import RetryState, Router
+from raftpay.client.retries import RetryState
+from raftpay.client.routing import Router
 from raftpay.client.transactions import TransactionCreation
 from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
 from raftpay.errors import ConfigError, ProtocolError, Rejected

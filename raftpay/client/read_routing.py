@@ -15,7 +15,8 @@ from typing import Final
 
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
-from raftpay.client.routing import RetryState, Router, is_final
+from raftpay.client.retries import RetryState, is_final
+from raftpay.client.routing import Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
 from raftpay.wire.rpc import Params, RpcResponse, decode_value

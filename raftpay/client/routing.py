@@ -1,92 +1,26 @@
-"""Decides which node a request goes to, and what a failed attempt means. This module does no I/O and reads no clock.
+"""Chooses the node that a request goes to, from what the client knows of the members and the leader. It does no I/O.
 
-A RetryState tracks one request over all its attempts, and attempts.py carries out its decisions. The rules are:
-1. A request that was never written to a socket did not happen. One that was written but not answered may have happened.
-2. `Rejected` and `NotCommitted` are raised only if no attempt of the request may have happened. in_doubt.py tracks
-   earlier requests for the same events.
-3. A request is retried only if that cannot make it happen twice. That holds for queries, and for events, which have
-   ids.
-4. In each round every known node is asked at most once. Between rounds there is a pause with jitter.
-5. A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail.
-6. While no leader is known, one request of a client searches for it and the others wait. Otherwise each of hundreds of
-   calls would ask every node ten times a second, in the middle of an election.
+A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. retries.py decides
+what a failed attempt means.
 """
 
 import random
-import re
 from collections.abc import Callable, Container, Sequence
-from enum import Enum
-from typing import Final
-
-from msgspec import Struct
+from typing import Final, Protocol
 
 from raftpay.client.arguments import parse_address
 from raftpay.client.live_ledger import KnownClusters
-from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.protocol import OPERATIONS, RetryKind, Welcome
-from raftpay.wire.rpc import RpcError, with_reason_and_field
+from raftpay.errors import Rejected
 
 # The most addresses that a client remembers, counting those it was given and those that nodes have named.
 ADDRESSES_MAX: Final = 16
-RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
-# The advice speaks only of this client's attempts, because another process may have sent the same ids.
-SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
-ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
-# A node that says "nothing was written" knows only the attempt that it refused, so the client rewords that phrase.
-_NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
-_UNKNOWN_FIELD: Final = re.compile(
-    r"^\S+: (object contains unknown field|expected array of at most length|invalid enum value)"
-)
-# The pauses of the leader search are short, because an election takes only about 300 ms.
-SEARCH_PAUSE_S: Final = 0.01
-SEARCH_PAUSE_S_MAX: Final = 0.1
-# After this many pauses the client assumes an outage rather than an election, and lets the pauses grow longer.
-ELECTION_PAUSES: Final = 10
-OUTAGE_PAUSE_S_MAX: Final = 0.3
-# A request that waits for another's leader search starts its own after this time, since a silent node may block the
-# searcher. It keeps waiting if the searcher is merely pausing between rounds.
-FOLLOW_PAUSE_S: Final = 0.2
-# A waiting request searches for the leader itself after this many pauses, in case the searcher has its own problem.
-FOLLOW_PAUSES_MAX: Final = 8
-# The first and the longest pause before retrying a node that is overloaded.
-BUSY_PAUSE_S: Final = 0.05
-BUSY_PAUSE_S_MAX: Final = 1.0
 
 
-class _NextStep(Enum):
-    ELSEWHERE = 1
-    SAME_AGAIN = 2
-    NEVER = 3
+class RoutedRequest(Protocol):
+    """What a router and the other requests see of a request in progress."""
 
-
-# For each error code: whether the request may have happened, and what to do next. Unknown codes assume the worst.
-_MEANINGS: Final[dict[str, tuple[bool, _NextStep]]] = {
-    "not_leader": (False, _NextStep.ELSEWHERE),
-    "unavailable": (False, _NextStep.ELSEWHERE),
-    "overloaded": (False, _NextStep.SAME_AGAIN),
-    "disk_full": (False, _NextStep.SAME_AGAIN),
-    "unknown": (True, _NextStep.ELSEWHERE),
-    "invalid": (False, _NextStep.NEVER),
-    "too_large": (False, _NextStep.NEVER),
-    "forbidden": (False, _NextStep.NEVER),
-    "restored": (False, _NextStep.NEVER),
-    "method_not_found": (False, _NextStep.NEVER),
-}
-_UNKNOWN_CODE: Final = (True, _NextStep.ELSEWHERE)
-
-
-class Retry(Struct, frozen=True):
-    """The decision to try again after `pause_s` seconds, or, with `seeks_leader`, as soon as the leader is found."""
-
-    pause_s: float
-    seeks_leader: bool = False
-
-
-class GiveUp(Struct, frozen=True):
-    error: ClientError
-
-
-Decision = Retry | GiveUp
+    # Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet.
+    is_between_rounds: bool
 
 
 class Router:
@@ -108,11 +42,11 @@ class Router:
         # The node that last replied as leader or was named as leader, or None once that has proved wrong.
         self.leader: str | None = None
         # The requests that have asked every node without finding the leader. Only the first of them keeps asking.
-        self._searchers: dict[RetryState, None] = {}
+        self._searchers: dict[RoutedRequest, None] = {}
         # Callbacks that are each called once, when the leader is found.
         self.on_found: dict[Callable[[], None], None] = {}
         # The requests in progress that may go to one particular node only, each with that node's address.
-        self.pinned: dict[RetryState, str] = {}
+        self.pinned: dict[RoutedRequest, str] = {}
 
     def fresh_copy(self) -> "Router":
         """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
@@ -129,13 +63,13 @@ class Router:
             self._learn(address)
         self._reserve = gone or set(clusters.members).difference(self._given)
 
-    def first_seeker(self, retry_state: "RetryState") -> "RetryState":
+    def first_seeker(self, request: RoutedRequest) -> RoutedRequest:
         """Register a request as searching for the leader, and return the first such request, which does the asking."""
-        self._searchers.setdefault(retry_state)
+        self._searchers.setdefault(request)
         return next(iter(self._searchers))
 
-    def stop_seeking(self, retry_state: "RetryState") -> None:
-        self._searchers.pop(retry_state, None)
+    def stop_seeking(self, request: RoutedRequest) -> None:
+        self._searchers.pop(request, None)
 
     def found_leader(self, address: str) -> None:
         """Record that the node at this address has just replied as leader, and wake the requests that wait for one."""
@@ -201,273 +135,3 @@ class Router:
         if len(self._addresses) < ADDRESSES_MAX:
             self._addresses.append(address)
         return address in self._addresses
-
-
-class RetryState:
-    """Tracks one request over all its attempts: where it goes next, and whether it may have taken effect.
-
-    If `pinned` is an address, the request is sent only to that node, only once, and the node's reply is final.
-    """
-
-    # For a long poll, how long the node may delay its response on purpose.
-    wait_s = 0.0
-    # Whether this is a local read, which any cluster may answer, even a standby.
-    is_local = False
-    # `faster_method` is an equivalent method that newer nodes support. `chosen_method` is the one last sent.
-    faster_method = chosen_method = ""
-    # Whether a node has rejected the request as invalid. Some of the calls that share it may still be acceptable.
-    is_rejected = False
-    # The addresses that were tried in the current round.
-    _tried: frozenset[str] = frozenset()
-    # Whether some node has understood the request, even though it could not answer it.
-    _is_known = False
-    _pauses = 0
-    # Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet.
-    _is_between_rounds = False
-    # The most recent failure, which is quoted in the final error message.
-    _problem = ""
-    _skip_reason = ""
-    # The address and the words of the last node that refused. They say more than another node's closed port.
-    _refusal = "", ""
-    # The addresses at which the last attempt found no node.
-    _unreachable: frozenset[str] = frozenset()
-
-    def __init__(
-        self, method: str, kind: RetryKind, router: Router, *, wants_leader: bool, pinned: str | None = None
-    ) -> None:
-        self.is_pinned: Final = pinned is not None
-        self.method: Final = method
-        self._kind = kind
-        self.router: Final = router
-        self._wants_leader = wants_leader
-        self._pinned = pinned
-        self._is_tried_once = pinned is not None or not router.retries
-        # The address of the current or the next attempt.
-        self.address: str = pinned or (wants_leader and router.leader) or self._any_address()
-        # Whether an attempt has been sent and is waiting for its response.
-        self._is_open = False
-        # Whether any attempt has succeeded, got no response, or got a response that leaves its outcome unknown.
-        self._is_uncertain = False
-        # Whether the latest reply said that its attempt had no effect.
-        self._was_refused = False
-        self._attempts = 0
-
-    @property
-    def may_have_happened(self) -> bool:
-        """Whether any attempt of this write has taken effect, may have, or still may. It is always false for a
-        query."""
-        return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
-
-    def method_for(self, node: Welcome) -> str:
-        """Choose the method to send to this node. An older release, which reports no `standing`, lacks the
-        faster one."""
-        self.chosen_method = (node.standing and self.faster_method) or self.method
-        return self.chosen_method
-
-    def mark_in_doubt(self) -> None:
-        """Record that an earlier request for the same action may have taken effect."""
-        self._is_uncertain = True
-
-    def begin(self) -> None:
-        """Register the request with the router before its attempts. Call `end` after the last attempt."""
-        if self._pinned is not None:
-            self.router.pinned[self] = self._pinned
-
-    def sent(self) -> None:
-        self._is_open, self._was_refused = True, False
-        self._attempts += 1
-
-    def succeeded(self) -> None:
-        self._is_open, self._is_uncertain = False, True
-        if self._wants_leader and self._pinned is None:
-            self.router.found_leader(self.address)
-
-    def unreachable(self, why: str) -> Decision:
-        """Record that the node could not be reached, so nothing was sent, and decide what to do next."""
-        self._problem = f"{self.address}: {why}"
-        self._unreachable |= {self.address}
-        self.router.failed(self.address)
-        if self._is_tried_once:
-            return self._give_up()
-        return self._elsewhere()
-
-    def skip_node(self, why: str) -> Decision:
-        """Move on to another node without sending anything, because this node serves the wrong ledger."""
-        self._skip_reason = f"{self.address} was skipped: {why}"
-        self.router.failed(self.address)
-        return self._elsewhere()
-
-    def lost(self, why: str) -> Decision:
-        """Record that an attempt was sent but got no valid response, and decide what to do next."""
-        self._is_open = False
-        self._is_uncertain = True
-        self._problem = f"{self.address}: {why}"
-        self.router.failed(self.address)
-        if self._is_tried_once or self._kind is RetryKind.NOT_IDEMPOTENT:
-            return self._give_up()
-        return self._elsewhere()
-
-    def refused(self, error: RpcError) -> Decision:
-        """Record that the node replied with an error, and decide what to do next."""
-        is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
-        self._is_open = False
-        self._is_uncertain = self._is_uncertain or is_uncertain
-        self._was_refused = not is_uncertain
-        message = _reword_for_attempt(error.message)
-        self._unreachable -= {self.address}
-        if error.code != "not_leader" or self._refusal[0] in ("", self.address, *self._unreachable):
-            self._refusal = self.address, f"{error.code}: {message}"
-        if error.code != "not_leader" or not self._problem:
-            # Keep an earlier error in preference to "not_leader", because the leader's own error says more.
-            self._problem = f"{self.address}: {error.code}: {message}"
-        if error.code == "not_leader":
-            self.router.accept_leader_hint(error.leader, by=self.address)
-        if not _is_too_new(error):
-            self._is_known = True
-        elif self._kind is RetryKind.QUERY and not self.is_pinned and (self._is_known or not self._pauses):
-            # During a rolling upgrade another node may support the query. Ask each once, and keep trying if one does.
-            return self._elsewhere()
-        if then is _NextStep.NEVER:
-            text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
-            self.is_rejected = not is_restored
-            rejection = (
-                BooksRestored(text, RESTORED_ADVICE)
-                if is_restored
-                else self._rejection(text, with_reason_and_field(error))
-            )
-            if not self.may_have_happened:
-                return GiveUp(rejection)
-            earlier = f"An earlier attempt got no answer and may have happened. {RESTORED_ADVICE}"
-            words = (text, earlier) if is_restored else self._give_up().error.args
-            return GiveUp(OutcomeUnknown(*words, rejection=rejection))
-        if self._is_tried_once or (is_uncertain and self._kind is RetryKind.NOT_IDEMPOTENT):
-            return self._give_up()
-        if then is _NextStep.SAME_AGAIN:
-            return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
-        return self._elsewhere()
-
-    def _rejection(self, text: str, error: RpcError) -> Rejected:
-        if _is_too_new(error):
-            text = (
-                f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({text.split(';')[0]})"
-            )
-            return Rejected(text, code="unsupported")
-        # Rename the field from the protocol's "events" to the caller's argument, such as "transfers".
-        field = re.sub("^events", self.method.removeprefix("create_").partition("+")[0], error.field)
-        if isinstance(error.rewind, tuple):
-            return CursorLost(text, field=field, rewind_to=error.rewind[0], sequence=error.rewind[1])
-        return (CursorLost if error.reason == CursorLost.code else Rejected)(text, code=error.reason, field=field)
-
-    def failed_ahead(self, error: RpcError | None) -> None:
-        """Record that a pipelined attempt was refused, or was lost if `error` is None.
-
-        No decision follows from that, because the cause may be the preceding request, or a node too old to support
-        pipelining.
-        """
-        self._is_open = False
-        self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
-
-    def not_understood(self, why: str) -> ClientError:
-        """Return the error for a response that this release cannot decode. The node succeeded, so a retry is
-        useless."""
-        self._is_uncertain = True
-        self._problem = f"{self.address}: {why}"
-        return self._give_up().error
-
-    def out_of_time(self, deadline_s: float) -> ClientError:
-        """Return the error for a caller whose deadline has expired."""
-        return self._give_up(f"no answer within {deadline_s:g} s").error
-
-    def closed(self) -> ClientError:
-        """Return the error for a caller whose client was closed."""
-        return self._give_up("the client was closed").error
-
-    def _telling_cause(self) -> str:
-        """Return what the last problem does not show: that most nodes are gone, and what a living node has said."""
-        address, words = self._refusal
-        if not address or address in self._unreachable:
-            return ""
-        gone, known = len(self._unreachable), len(self.router.others(""))
-        causes = [f"{gone} of {known} nodes cannot be reached, so a majority may be down"] if 2 * gone > known else []
-        if not self._problem.startswith(f"{address}: "):
-            causes.append(f"{address} answered {words}")
-        return "; ".join(causes)
-
-    def _give_up(self, reason: str = "") -> GiveUp:
-        attempts = f"sent {self._attempts} time{'s' if self._attempts != 1 else ''}" if self._attempts else "never sent"
-        parts = (reason, self._telling_cause(), self._problem and f"last from {self._problem}", self._skip_reason)
-        text = "; ".join(part for part in parts if part)
-        found = f"{self.method}: {text or 'stopped'} ({attempts})"
-        if self._kind is RetryKind.QUERY:
-            return GiveUp(NotCommitted(found, ASK_AGAIN))
-        if not self.may_have_happened:
-            advice = (
-                SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.NOT_IDEMPOTENT else SEND_AGAIN
-            )
-            return GiveUp(NotCommitted(found, advice))
-        which = "But an earlier attempt" if self._was_refused else "It"
-        if self._kind is RetryKind.NOT_IDEMPOTENT:
-            where = OPERATIONS[self.method].look_at
-            look = f"{which} may have happened, or may still: look at {where} before you send it again"
-            return GiveUp(OutcomeUnknown(found, look))
-        return GiveUp(OutcomeUnknown(found, f"{which} may have happened: send it again, with the same ids"))
-
-    def _elsewhere(self) -> Retry:
-        self._tried |= {self.address}
-        untried = self.router.choose(self._tried, wants_leader=self._wants_leader)
-        if untried is not None:
-            self.address = untried
-            return Retry(0.0)
-        self._tried = frozenset()
-        self.address = self._any_address()
-        self._is_between_rounds = True
-        longest_s = SEARCH_PAUSE_S_MAX if self._pauses < ELECTION_PAUSES else OUTAGE_PAUSE_S_MAX
-        pause_s = self._pause(SEARCH_PAUSE_S, longest_s)
-        if self._wants_leader and self.router.first_seeker(self) is not self:
-            pause_s = FOLLOW_PAUSE_S * self.router.rng.uniform(0.5, 1.0)
-        return Retry(pause_s, seeks_leader=self._wants_leader)
-
-    def try_extend_pause(self) -> bool:
-        """After a pause in the leader search, return whether to pause again because another request does the
-        searching."""
-        first = self.router.first_seeker(self)
-        if first is self or not first._is_between_rounds or self._pauses % FOLLOW_PAUSES_MAX == 0:
-            return False
-        self._pauses += 1
-        return True
-
-    def resume(self) -> None:
-        """End the pause between rounds, and go to the leader next if it has been found meanwhile."""
-        self._is_between_rounds = False
-        self.address = self.router.leader or self.address
-
-    def end(self) -> None:
-        """Unregister the request from the router, because it will make no more attempts."""
-        self.router.stop_seeking(self)
-        self.router.pinned.pop(self, None)
-
-    def _pause(self, first_s: float, longest_s: float) -> float:
-        """Return the next pause, with exponential backoff and jitter so that many clients do not retry in step."""
-        pause_s = min(longest_s, first_s * 2.0 ** min(self._pauses, 16))
-        self._pauses += 1
-        return pause_s * self.router.rng.uniform(0.5, 1.0)
-
-    def _any_address(self) -> str:
-        address = self.router.choose(set(), wants_leader=self._wants_leader)
-        assert address is not None, "a router knows at least one address"
-        return address
-
-
-def is_final(error: RpcError) -> bool:
-    """Return whether every other node would refuse the request with this error too."""
-    return _MEANINGS.get(error.code, _UNKNOWN_CODE)[1] is _NextStep.NEVER and not _is_too_new(error)
-
-
-def _is_too_new(error: RpcError) -> bool:
-    """Return whether the error shows that the node's release is too old for the method or for one of its fields."""
-    return error.code == "method_not_found" or (error.code == "invalid" and bool(_UNKNOWN_FIELD.search(error.message)))
-
-
-def _reword_for_attempt(message: str) -> str:
-    """Reword a node's "nothing was written", which is true of one attempt, so it is not read as true of the payment."""
-    return _NOTHING_WRITTEN.sub(lambda said: f"{'That' if said[1] == 'N' else 'that'} attempt was refused", message)

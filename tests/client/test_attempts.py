@@ -16,7 +16,7 @@ from raftpay import (
     Rejected,
     Transfer,
 )
-from raftpay.client import connection, routing
+from raftpay.client import connection, retries
 from tests.client.clock import run_unhurried
 from tests.client.peer import (
     Action,
@@ -177,7 +177,7 @@ def test_at_the_deadline_the_error_says_whether_it_may_have_happened(
 ) -> None:
     # The deadline comes in a pause: an attempt that is open just then may have happened.
     for pause in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "BUSY_PAUSE_S", "BUSY_PAUSE_S_MAX"):
-        monkeypatch.setattr(f"raftpay.client.routing.{pause}", 60.0)
+        monkeypatch.setattr(f"raftpay.client.retries.{pause}", 60.0)
 
     async def test() -> None:
         async with peers() as (node,), AsyncClient([node.address]) as client:
@@ -403,7 +403,7 @@ def test_a_node_that_refuses_the_connection_says_why() -> None:
 
 
 def test_while_no_node_leads_one_call_asks_on_and_the_others_follow_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing, "FOLLOW_PAUSE_S", 60.0)
+    monkeypatch.setattr(retries, "FOLLOW_PAUSE_S", 60.0)
 
     async def test() -> None:
         async with peers() as (node,), AsyncClient([node.address]) as client:

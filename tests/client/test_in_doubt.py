@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 import pytest
 
 from raftpay import AsyncClient, Client, ClientError, NotCommitted, OperatorAction, OutcomeUnknown, Rejected, Transfer
-from raftpay.client import routing
+from raftpay.client import retries
 from raftpay.client.batchers import REQUESTS_IN_FLIGHT_MAX, SharedRequest
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
@@ -21,7 +21,7 @@ EXCEEDS_CREDITS = int(CreateTransferResult.EXCEEDS_CREDITS)
 def one_attempt_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """A deadline then comes in a pause. In the middle of an attempt it would leave in doubt what was to be refused."""
     for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "FOLLOW_PAUSE_S", "BUSY_PAUSE_S", "BUSY_PAUSE_S_MAX"):
-        monkeypatch.setattr(routing, name, 100.0)
+        monkeypatch.setattr(retries, name, 100.0)
 
 
 def transfer(id_: str) -> Transfer:

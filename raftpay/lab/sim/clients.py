@@ -15,7 +15,8 @@ import msgspec
 
 from raftpay.client import AsyncClient, ClientError, NotCommitted, Rejected
 from raftpay.client.arguments import TRANSFER_EVENTS
-from raftpay.client.routing import RESTORED_ADVICE, Router
+from raftpay.client.retries import RESTORED_ADVICE
+from raftpay.client.routing import Router
 from raftpay.lab.sim.client_history import ClientHistory, legs_of
 from raftpay.lab.sim.sockets import ConnectedLoop, Sockets
 from raftpay.lab.sim.trace import SimTrace

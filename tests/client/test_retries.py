@@ -1,9 +1,10 @@
-"""The search for a leader, decision by decision."""
+"""The decisions of a RetryState: the search for a leader, and the error with which it gives up."""
 
 from random import Random
 
-from raftpay.client import routing
-from raftpay.client.routing import Retry, RetryState, Router
+from raftpay.client import retries
+from raftpay.client.retries import Retry, RetryState
+from raftpay.client.routing import Router
 from raftpay.protocol import RetryKind
 from raftpay.wire.rpc import RpcError
 
@@ -27,9 +28,9 @@ def two_seekers() -> list[RetryState]:
 def test_others_leave_the_search_to_the_first_but_not_for_ever() -> None:
     first, other = two_seekers()
 
-    rests = [other.try_extend_pause() for _ in range(routing.FOLLOW_PAUSES_MAX)]
+    rests = [other.try_extend_pause() for _ in range(retries.FOLLOW_PAUSES_MAX)]
 
-    assert rests == [True] * (routing.FOLLOW_PAUSES_MAX - 1) + [False]
+    assert rests == [True] * (retries.FOLLOW_PAUSES_MAX - 1) + [False]
     assert not first.try_extend_pause()
 
 
