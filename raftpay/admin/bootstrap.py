@@ -15,8 +15,8 @@ from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import BootstrapRequest, Founded, Operations
 from raftpay.wire.rpc import decode_value
 
-# A node that has a ledger, but is in no cluster file, dials its peers at least this often (a connect timeout plus the
-# pause after it). Empty nodes that have run for this long have therefore heard from any such node.
+# How long all nodes must have run before a bootstrap. A forgotten node that still has a ledger dials its peers at least
+# this often (a connect timeout plus a pause). So by then the empty nodes know whether a ledger already exists.
 SETTLED_S: Final = 4.0
 ANSWER_TIMEOUT_S: Final = 2.0
 _PAUSE_S: Final = 0.1

@@ -158,19 +158,20 @@ def last_role(folder: Path, client: str) -> str | None:
 
 
 def _role_file(folder: Path, client: str) -> Path:
-    """Return the file that records a client's role, which a renewal needs once the certificate has been moved away."""
+    """Return the path of the file that records a client's role. A renewal reads it if the old certificate is gone."""
     return folder / "roles" / client
 
 
 def authority_expires(folder: Path, name: str) -> datetime:
-    """Return when the signing CA expires, which also invalidates all its certificates. Raises ConfigError."""
+    """Return the time at which a CA expires, and with it all certificates that it signed. Raises ConfigError."""
     return _authority(folder, name)[0].not_valid_after_utc
 
 
 def refresh_host(folder: Path, host: Path, node: str) -> bool:
-    """Update the certificate copies in a host's folder from `raftpay init`, and return whether any copy changed.
+    """Copy a node's current certificates into its host's folder, and return whether any file changed.
 
-    `host` is the certificate folder inside the host's folder. Nothing happens if it does not exist. Raises ConfigError.
+    `host` is the certificate folder that `raftpay init` made for that host. If it does not exist, nothing is copied.
+    Raises ConfigError.
     """
     names = (*(f"{authority}.crt" for authority in _AUTHORITIES), f"node-{node}.crt", f"node-{node}.key")
     return _refresh(folder, host, {name: name for name in names})
@@ -257,7 +258,7 @@ def _builder(
     issuer_key: ec.EllipticCurvePrivateKey,
     days: int,
 ) -> x509.CertificateBuilder:
-    """Return a builder with the fields common to all certificates. Newer Pythons require both key identifiers."""
+    """Return a builder with the fields that all certificates share, including the key identifiers Python requires."""
     now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
@@ -287,7 +288,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def _authority(folder: Path, name: str) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """Load the CA certificate and key that sign new certificates. Other CAs in the same file are only trusted."""
+    """Load a CA's private key and the certificate that matches it. The file's other certificates are older CAs."""
     path = folder / f"{name}.key"
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
@@ -313,7 +314,7 @@ def _load(path: Path) -> list[x509.Certificate]:
 
 
 def _subject(name: str) -> x509.Name:
-    # X.509 limits a common name to 64 characters. Cutting it is harmless, because the alternative names are checked.
+    # X.509 limits a common name to 64 characters. Cutting it is harmless, since peers check only the alternative names.
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
 
 
@@ -327,8 +328,8 @@ def _write(folder: Path, stem: str, key: ec.EllipticCurvePrivateKey, certificate
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    # The certificate is written before the key. If a crash comes in between, the file of a replaced CA still contains
-    # the certificate that matches the old key.
+    # Write the certificates before the key. When a CA is replaced, its file has both the old and the new certificate,
+    # so after a crash in between the old key still has its match.
     _replace(certificate_path, certificates, mode=0o644)
     _replace(key_path, key_bytes, mode=0o600)
     return [certificate_path, key_path]

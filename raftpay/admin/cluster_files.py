@@ -100,7 +100,10 @@ def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]
 
 
 def _certificates(first: ClusterConfig) -> dict[str, Path]:
-    """Return the primary's CA files, including the keys: the standby must renew certificates if the primary is lost."""
+    """Return the TLS files that a standby copies from its primary.
+
+    They include the CAs' private keys, because the standby must be able to renew certificates if the primary is lost.
+    """
     if first.tls is None:
         return {}
     folder, stems = first.tls.folder, (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
@@ -287,7 +290,7 @@ def _is_ipv6(host: str) -> bool:
         return False
 
 
-Table = dict[str, Any]  # The values are Any, because TOML can hold any type.
+Table = dict[str, Any]
 
 
 class ReplacementNode(NamedTuple):
@@ -328,7 +331,6 @@ class NewHost:
         self._document["nodes"] = {other: table for other, table in tables.items() if other not in places.values()}
         self._config = parse(_render_document(self._document), config.path)
         self._keys = _secrets(config)
-        # The configuration of the new node.
         self.node: NodeConfig = self._config.node(name)
         # `is_member` is true if the cluster already knows the node. `folder` is what to copy to the new host.
         self.is_member, self.folder = name in by_name, config.path.parent / name
@@ -385,7 +387,7 @@ def _successor_table(new: ReplacementNode, like: Table) -> Table:
 
 
 def _check_name(name: str, table: Table, known: MemberInfo | None, old: str) -> None:
-    """Raise ConfigError if the new name belongs to a member already, unless this same command added that member."""
+    """Raise ConfigError if `name` is already a member, unless an earlier run of this same replacement added it."""
     if known is not None and (known.replaces, known.peer, known.client) != (old, table["peer"], table["client"]):
         raise ConfigError(
             f"--with: {name} is a member already, at {known.peer}. A new address needs a new name; if the new machine "
@@ -394,7 +396,7 @@ def _check_name(name: str, table: Table, known: MemberInfo | None, old: str) -> 
 
 
 def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> None:
-    """Raise ConfigError if the new host's folder holds node data or CA keys, because all of it gets copied.
+    """Raise ConfigError if the new host's folder contains node data or CA keys, which would be copied to the host.
 
     `is_repeated` means that the command has run before, so the new node may already be running in the folder.
     """

@@ -22,8 +22,7 @@ from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.disk import RealDisk
 
 _SIZES: Final = WindowSizes()
-# Reads are retried, because while a node is writing, a new journal file may be seen before the end of the previous
-# file.
+# The most tries to replay a running node's journal. A read can fail if the node starts a new journal file meanwhile.
 _TRIES_MAX: Final = 5
 # A progress message is printed each time this many segments have been checked.
 _PROGRESS_SEGMENTS: Final = 10
@@ -35,7 +34,7 @@ class ArchiveCheck:
 
     node: str
     path: Path
-    # Empty if the directory's identity file is unreadable. `replay` is None in that case.
+    # The cluster id from the directory's identity file. If that file is unreadable, this is "" and `replay` is None.
     cluster_id: str = ""
     findings: list[SegmentFinding] = field(default_factory=list)
     # The findings about rows that are not sealed yet, and so exist only in the snapshot and journal.
@@ -59,7 +58,7 @@ class ArchiveCheck:
 
 @dataclass(frozen=True, slots=True)
 class StateDigests:
-    """Holds the digests of the ledgers that running nodes have in memory after log entry `index`, by node name."""
+    """The ledger digests that the running nodes reported for the log entry `index`, by node name."""
 
     index: int
     digests: Mapping[str, str] = field(default_factory=dict)

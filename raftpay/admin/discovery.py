@@ -45,8 +45,7 @@ class SurveyedNode:
 
     @property
     def is_down(self) -> bool:
-        """Return whether the node did not answer at all. A node that only refused this caller may still serve
-        others."""
+        """Whether the node did not answer at all. A node that answered but refused this caller is not down."""
         return self.status is None and self.problem == _NO_ANSWER
 
 
@@ -133,7 +132,7 @@ def survey_cluster(
 def reachable_addresses(
     addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
 ) -> list[str]:
-    """Return the members' client addresses that may get payments, leaving out nodes of other clusters.
+    """Return the client addresses of the members to which payments can be sent. Other clusters' nodes are left out.
 
     The node that has applied the most entries comes first, and nodes that do not answer come last. Raises ConfigError
     if only nodes of other clusters answer, or if two separately bootstrapped ledgers use the same cluster id.
@@ -152,7 +151,7 @@ def reachable_addresses(
             f"there are {len(view.ledgers)} ledgers under this name, bootstrapped separately: {groups}. Nothing was "
             "sent: stop the nodes whose ledger is the wrong one, and keep their data"
         )
-    # Nodes with another bootstrap id than the leader hold a leftover ledger, so they are skipped.
+    # Also leave out nodes whose bootstrap id differs from the leader's, because they have some other, old ledger.
     return [
         node.address
         for node in sorted(view.nodes, key=_progress, reverse=True)
@@ -181,14 +180,13 @@ def _progress(node: SurveyedNode) -> int:
 
 
 def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SurveyedNode]:
-    """List the members, then the other nodes that answered. If no member list is known, every node is a member."""
+    """List the members, then the other nodes that answered. Without a member list, all nodes count as members."""
     found: dict[str, SurveyedNode] = {}
     in_force = {member.name: member.client for member in members.members}
     for address, answer in answers.items():
         name = names[address] if answer.status is None else answer.status.name
         is_member = name in in_force or not in_force
-        # A member's address may have changed since the cluster file or the log recorded it. Prefer the address that
-        # answers.
+        # A node may be listed under both an old and a new address. Keep the address at which it answers.
         if name not in found or found[name].status is None:
             found[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
     for name, address in in_force.items():
@@ -198,10 +196,10 @@ def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: Me
 
 
 def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
-    """Return the client addresses of all clusters that hold this ledger, with those of the primary first.
+    """Return the client addresses of this ledger's primary, followed by those of its standbys.
 
-    Addresses that do not answer, or that belong to a closed cluster, come last, because they may be or become those of
-    the standby. Raises ConfigError if payments could end up in two different ledgers.
+    Addresses that do not answer, or that belong to a closed cluster, are kept at the end, because a standby may run
+    there later. Raises ConfigError if payments could end up in two different ledgers.
     """
     statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
     found = []
@@ -212,7 +210,10 @@ def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -
 
 
 def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
-    """Return the primary's addresses if a standby or a replaced cluster answers too. Otherwise return an empty list."""
+    """If `given` leads to several clusters, such as a primary and its standby, return only the primary's addresses.
+
+    Otherwise return an empty list.
+    """
     statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
     answering = {address: status for address, status in statuses.items() if status and status.founding_id}
     with suppress(ConfigError):
@@ -252,7 +253,7 @@ def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
 
 
 def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:
-    """Return whether payments may fail over to `other`: both follow the same primary, or one follows the other."""
+    """Return whether two nodes' clusters serve one ledger: one is the other's standby, or both follow one primary."""
     if other.following is not None:
         return other.epoch.origin_id in (main.founding_id, main.epoch.origin_id)
     return main.following is not None and main.epoch.origin_id == other.founding_id

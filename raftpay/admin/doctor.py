@@ -50,7 +50,7 @@ def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | N
         asked = SamplesAfter(known.after_s(seen.status))
         with suppress(ProtocolError):
             new = ask(seen.address, Operations.indicators, asked, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
-            # A node of an older release refuses the request, so there may be no samples.
+            # `new` is None if the node did not answer, or runs an older release that has no health samples.
             if new is not None:
                 return node.with_samples(new, time.time(), is_all=not asked.after_s)
     return node
@@ -69,7 +69,7 @@ def diagnose(
     return diagnose_cluster(observe(view, certificate), time.time())
 
 
-def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:  # Any: JSON holds any type.
+def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:
     """Return the diagnosis and all samples as a JSON value, for a bug report.
 
     The report contains only what the `monitor` role may see. Free text is removed, because it can contain an id, a path

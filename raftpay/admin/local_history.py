@@ -53,7 +53,7 @@ def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str |
     if node is not None and node not in known:
         raise ConfigError(f"there is no node {node!r} in the cluster; there are {', '.join(known)}")
     wanted = known if node is None else {node: known[node]}
-    # The path alone does not identify a node, because all nodes may use the same path on their own machines.
+    # Check each directory's identity file, because a node on another machine may use the same path.
     here = {name: path for name, path in wanted.items() if is_directory_of(path, name)}
     if not here:
         raise ConfigError(
@@ -79,8 +79,8 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     """
     cluster_id, _ = read_identity(path)
     disk = RealDisk(path)
-    # List the files before reading the manifests. A running node may seal more segments in between, and some files of
-    # its newest segment may exist already.
+    # Find the newest segment on disk before reading the manifests. In the other order, a segment that a running node
+    # seals in between would look like a gap.
     newest = max(segments_in(f"{FOLDER}/{name}" for name in disk.list(FOLDER)), default=0)
     manifests = ChainReader(disk, ParquetStore()).manifests(cluster_id)
     if newest > len(manifests):

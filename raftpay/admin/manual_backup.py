@@ -25,9 +25,9 @@ def back_up(
 ) -> SavedState:
     """Back up everything that the cluster had acknowledged before this call.
 
-    `open_target` is called only once there is something to write, because the first writer sets the target's key.
-    `node` names the node whose data directory is read; with None, a follower is preferred. Raises ConfigError if no
-    running node has its directory on this machine, and NotCommitted if the node has not caught up with a leader.
+    `open_target` is called as late as possible, because the first writer sets a target's encryption key. `node` names
+    the node whose data directory is read; with None, a follower is preferred. Raises ConfigError if no running node has
+    its directory on this machine, and NotCommitted if the node has not caught up with a leader.
     """
     seen, path = _source(view, in_file, node)
 

@@ -1,7 +1,8 @@
 """Implements `raftpay node rebuild`, which moves a node's data aside so that the node refetches it from its peers.
 
-Raft makes the node's return safe: an empty directory gets a new incarnation number, and peers do not count that
-incarnation until it has caught up (raft/membership.py).
+The node forgets its votes and its log, but that is safe. An empty directory gets a new incarnation number, by which the
+peers see that the node has started over. They do not count it for a majority until it has caught up
+(raft/membership.py).
 """
 
 import errno
@@ -52,7 +53,7 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
 def _try_rename(path: Path, stamp: str) -> Path | None:
     """Rename the data directory and create an empty one in its place. Returns None if it cannot be renamed.
 
-    The new directory gets the same owner and mode, because the node's user may not be allowed to create it.
+    The new directory gets the old one's owner and mode. It is created here because the node may lack the permission.
     """
     aside, before = _unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}")), path.stat()
     try:
@@ -95,8 +96,7 @@ def _unused(aside: Path) -> Path:
 
 
 def _wait_served(config: ClusterConfig, name: str, within_s: float) -> None:
-    """Wait until another node leads. Without a leader the rebuilt node could not recover, and its data may be
-    needed."""
+    """Wait until another node leads. Without a leader to refill it from, this node's data may be the last copy."""
     addresses = {node.name: node.client for node in config.nodes.values()}
     deadline = time.monotonic() + within_s
     while True:

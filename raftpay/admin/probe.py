@@ -60,9 +60,9 @@ def is_listening(address: str) -> bool:
 def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
     """Return why the node at this address fails a liveness check, or "" if the node answers at all.
 
-    Any answer counts, even a rejection of the connection or of our certificate. The certificate need not even be
-    usable, because a node with TLS answers plain text with an alert. Such problems affect all nodes alike, so
-    restarting a node for them would restart the whole cluster.
+    Any answer counts, even a rejection of the connection or of our certificate. Such a problem affects all nodes alike,
+    so a failed check would restart the whole cluster. If our certificate is unusable, the request is sent as plain
+    text, which a node with TLS answers with an alert.
     """
     try:
         try:
@@ -80,7 +80,7 @@ def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
             return _SILENT
-        # A follower answers a linearizable read only after it has applied everything that the leader has committed.
+        # `is_serving` proves that the node is current: it sends a linearizable read, which a lagging node delays.
         is_member = status.is_voter or status.is_spare
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
@@ -90,9 +90,9 @@ def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None
 
 
 def readiness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Return why this node is not ready: it has not caught up, or the leader of its open ledger takes no payments.
+    """Return why this node is not ready, or "" if it is.
 
-    Returns "" if the node is ready.
+    A node is ready if it has caught up and, if its ledger is open, the leader takes payments.
     """
     if doubt := catch_up_problem(address, timeout_s=timeout_s, certificate=certificate):
         return doubt
@@ -164,7 +164,7 @@ def call(
     *,
     timeout_s: float,
     certificate: Path | None = None,
-) -> RpcResponse | None:  # The reply type is Any, because the reply stays encoded.
+) -> RpcResponse | None:
     """Send one request and return the raw response, or None if there is no connection or no answer in time.
 
     Raises ProtocolError if the listener is not a node of this release, or if either side rejects the other's
@@ -191,7 +191,7 @@ def call(
 
 def _response(
     connection: socket.socket, operation: Operation[RequestType, Any], request: RequestType, deadline: float
-) -> RpcResponse | None:  # The reply type is Any, because the reply stays encoded.
+) -> RpcResponse | None:
     """Send a request on an open connection and return the response, or None if the connection closes first."""
     received = RpcDecoder(ANSWER_BYTES_MAX)
     connection.sendall(encode_request(_MESSAGE_ID, operation.name, request))
@@ -200,7 +200,7 @@ def _response(
             if not isinstance(message, RpcResponse):
                 raise ProtocolError(f"the node sent a request, expected the response to {operation.name}")
             return message
-        # A timeout of zero would make the socket non-blocking. With a tiny timeout, the next `recv` ends the loop.
+        # Keep the timeout above zero even after the deadline, because zero would make the socket non-blocking.
         connection.settimeout(max(0.001, deadline - time.monotonic()))
     return None
 

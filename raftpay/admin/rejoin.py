@@ -1,9 +1,10 @@
 """Directs `raftpay standby rejoin`, which turns the running nodes of a replaced cluster into the new standby.
 
-First all nodes check that they may rejoin, then all restore the live ledger, and only then does any node move its old
-data aside (failover/rejoin.py). No progress is stored here: a repeated command asks the nodes how far they have got.
-New data is never created twice for the same member list, because a node that started over with its old incarnation
-number could vote twice.
+First all nodes check that they may rejoin. Then all restore the live ledger. Only then does any node move its old data
+aside (failover/rejoin.py). No progress is stored here: a repeated command asks the nodes how far they have got.
+
+A node's new data is never restored twice for the same member list. The node would forget its votes without its peers
+noticing, and could vote twice in one term.
 """
 
 import time
@@ -29,9 +30,9 @@ States = Mapping[str, RejoinState]
 
 
 class SiteRejoin:
-    """Leads all nodes of a cluster file through the steps of a rejoin.
+    """Leads all nodes of a cluster file through a rejoin, which makes their cluster a standby of the live one.
 
-    `deadline_s` limits how long a node may stay silent. A node's restore may take any time.
+    `deadline_s` limits how long a node may stay silent. It does not limit a restore while the node keeps answering.
     """
 
     def __init__(self, config: ClusterConfig, certificate: Path | None, deadline_s: float) -> None:
@@ -48,8 +49,7 @@ class SiteRejoin:
         return self._ask_all(Rejoin("look"))
 
     def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:
-        """Have every node restore the live ledger and then switch to it. `identity` is the key that decrypts the
-        backup.
+        """Have every node restore the live ledger and then switch to it. `identity` is the backup's decryption key.
 
         Raises the same errors as `look`, and OutcomeUnknown, after which the command should be run again.
         """
@@ -74,9 +74,9 @@ class SiteRejoin:
             time.sleep(_PAUSE_S)
 
     def _begun(self, states: States) -> int:
-        """Return the bootstrap id of an interrupted rejoin that can be resumed, or 0.
+        """Return the bootstrap id of the standby that an interrupted rejoin was creating, or 0 if none can be resumed.
 
-        A rejoin can be resumed if a node already runs with that id, and a majority of the voters have its data.
+        It can be resumed if a node already runs as part of that standby, and a majority of the voters have its data.
         """
         running = {one.founding_id for one in states.values() if one.is_standby}
         voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
@@ -87,7 +87,7 @@ class SiteRejoin:
         return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))
 
     def _ask(self, name: str, asked: Rejoin) -> RejoinState:
-        """Send one rejoin step to a node until it is done. A commit is done once the node has restarted and follows."""
+        """Repeat a request to a node until that step is done. "commit" is done once the node runs as a standby."""
         address, heard_s = self._config.node(name).client, time.monotonic()
         while True:
             answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)

@@ -7,12 +7,12 @@ names of the blocks alone tell which entries a backup has, and whether they belo
     log-CLUSTER-BOOTSTRAP_ID/FIRST-LAST-TIME-SHA256                          format 1, no longer written
     log-CLUSTER-BOOTSTRAP_ID.tail/SHARDS/…                                   the tail, named as in format 2
 
-BEFORE and AFTER are links: hashes of the end of the log before and after the block. They chain the blocks together, and
-are in the name because nodes cannot decrypt what they ship. Names sort by their last entry, in subfolders of at most a
-thousand, so a listing can begin at any entry however long the log is.
+BEFORE and AFTER are the log's chain hashes before and after the block. They are in the name because nodes cannot
+decrypt what they upload. Names sort by their last entry, in subfolders (SHARDS) of at most a thousand names. So a
+listing can begin at any entry, however long the log is.
 
-The tail has the many small blocks of a synchronous backup (tail_shipper.py). The ordinary blocks repeat its entries a
-moment later, so readers list the tail only beyond their end, and its length costs them nothing.
+The tail consists of the many small blocks that a synchronous backup writes (tail_shipper.py). Ordinary blocks repeat
+the same entries a moment later, so readers list only the part of the tail that follows the last ordinary block.
 """
 
 import hashlib
@@ -40,7 +40,7 @@ _LINK: Final = "([0-9a-f]{16})"
 _CHAINED: Final = re.compile(f"[0-9/]+/{_NUMBER}-{_NUMBER}-{_NUMBER}-{_LINK}-{_LINK}-[0-9a-f]{{64}}")
 _UNCHAINED: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64}}")
 _LOOK_BACK_MIN: Final = 64
-# A block of format 1 always has fewer entries than this, which limits how far back a search for one must look.
+# Every format 1 block has fewer entries than this, so a search for an entry's block need not start further back.
 _OVERLAP_MAX: Final = 65_536
 
 
@@ -64,10 +64,10 @@ class LogBlock:
 
 
 def link_after(before: str, entries: Sequence[Entry]) -> str:
-    """Return the log's chain hash (its link) after these entries, given the link `before` them.
+    """Return the log's chain hash after these entries, given its chain hash `before` them.
 
-    The link is a hash of the last command and the entries since. It identifies the whole log, because a command carries
-    its leader's time in nanoseconds. Any node can compute it from the end of its journal.
+    The hash covers the last ledger command and the entries after it, so any node can compute it from the end of its
+    journal. That is enough to tell two logs apart, because each command carries its leader's time in nanoseconds.
     """
     start = next((at for at in reversed(range(len(entries))) if entries[at].payload[:1] == REGULAR), None)
     if start is None and before == UNKNOWN_LINK:
@@ -96,7 +96,7 @@ def links_agree(one: str, other: str) -> bool:
 
 
 class BackupLog:
-    """Lists the log blocks that one bootstrapped cluster has backed up. All methods raise StorageError.
+    """Lists the log blocks in one cluster's backup. All methods raise StorageError.
 
     Blocks may overlap, and there may be gaps between them.
     """
@@ -115,7 +115,7 @@ class BackupLog:
         return self._blocks(self._chained, index)
 
     def tail(self, index: int) -> Iterator[LogBlock]:
-        """Yield the blocks of the tail that end at `index` or later, in the same way."""
+        """Yield the blocks in the `.tail` folder that end at `index` or later, ordered by last entry."""
         return self._blocks(self._tail, index)
 
     def _blocks(self, folder: str, index: int) -> Iterator[LogBlock]:
@@ -123,14 +123,14 @@ class BackupLog:
             yield LogBlock(int(name[2]), int(name[1]), int(name[3]), f"{folder}/{name[0]}", name[4], name[5], size)
 
     def with_tail(self, blocks: list[LogBlock], index: int) -> list[LogBlock]:
-        """Return `blocks`, which `since(index)` has listed, and the later blocks that continue them without a gap.
+        """Extend `blocks`, the result of `since(index)`, with the later blocks that follow them without a gap.
 
-        A block beyond a gap in the tail is left out: it has overtaken a block that never arrived, so it was not
-        acknowledged.
+        This adds the blocks of a synchronous backup, which are uploaded in parallel. A block after a gap is left out:
+        an earlier upload never arrived, so the entries of that block were not acknowledged.
         """
         end = reach_of(blocks, index)
         tail = list(self.tail(end + 1))
-        # Expiry may have removed part of the tail since `blocks` were listed, but only if ordinary blocks replace it.
+        # List the ordinary blocks again too: since `blocks` was listed, they may have replaced expired tail blocks.
         later = contiguous_blocks(sort_blocks([*tail, *self.chained(end + 1)]), end)
         return sort_blocks(dict.fromkeys([*blocks, *later]))
 
@@ -142,8 +142,8 @@ class BackupLog:
     def since(self, index: int, limit: int | None = None, *, is_chained: bool = False) -> list[LogBlock]:
         """Return the blocks that end at `index` or later, ordered by first entry.
 
-        `limit` applies to each format separately. With `is_chained`, format 1 blocks are listed only if the format 2
-        blocks leave a gap.
+        At most `limit` blocks of each backup format (1 and 2) are returned. With `is_chained`, the old format 1 is
+        listed only if the blocks of format 2 leave a gap.
         """
         new = sort_blocks(islice(self.chained(index), limit))
         is_enough = bool(new) and not gaps(new, index)
@@ -153,7 +153,7 @@ class BackupLog:
         return sort_blocks([*new, *islice((block for block in old if block.last >= index), limit)])
 
     def _unchained_around(self, index: int, distance_max: int) -> Iterator[LogBlock]:
-        """Yield the format 1 blocks from somewhat before `index`, because an earlier block may contain that entry."""
+        """Yield the format 1 blocks, starting early enough to include a block that contains entry `index`."""
         if self._store.list(self._unchained, limit=1):
             for start in _backwards(index, _LOOK_BACK_MIN):
                 blocks = self.unchained(start)
@@ -214,7 +214,7 @@ def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
 
 
 def reach_of(blocks: Iterable[LogBlock], index: int) -> int:
-    """Return the last entry that the blocks reach from entry `index` without a gap. They must be sorted."""
+    """Return the index at which the unbroken run of entries after `index` ends. `blocks` must be sorted."""
     return max([index, *(block.last for block in contiguous_blocks(blocks, index))])
 
 
@@ -273,7 +273,7 @@ class SnapshotObject(Struct, frozen=True):
 class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Records that a running node had a certain ledger state after one committed entry. It is stored in `states/`."""
 
-    # With a factory as the default, msgspec writes the version even though it omits other default values.
+    # `omit_defaults` would leave out a plain default. A factory makes msgspec always write the version.
     version: int = msgspec.field(default_factory=lambda: FORMAT_VERSION)
     cluster_id: str
     # The bootstrap id of the cluster whose log contains the entry.
@@ -285,13 +285,13 @@ class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     index: int
     # The digest of the ledger after entry `index`, computed from the node's memory.
     digest: str
-    # The snapshot from which the log leads to this state, or None if the log reaches back to the beginning.
+    # The snapshot from which to replay the log to reach this state, or None to replay the whole log.
     snapshot: SnapshotObject | None
     # The log's chain hash after the entry. This field and the following fields were added in format 2.
     link: str = UNKNOWN_LINK
     # The peer address of each member, keyed by node name.
     peers: dict[str, str] = {}
-    # The lease that the cluster file sets, or 0 for none.
+    # The `lease_s` setting in the cluster file, or 0 if the cluster has no lease.
     lease_s: float = 0.0
     # True if the state comes from a standby, or from a restored cluster that nobody has opened yet.
     is_unopened: bool = False
@@ -303,7 +303,7 @@ class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def prefix(self) -> str:
-        """Return the object name without its hash. In format 2, a cluster's newest state sorts first."""
+        """Return the start of this state's object name. In format 2, the names of newer states sort first."""
         if self.version == 1:
             return f"{STATES}/"
         return f"{STATES}/{states_prefix(self.cluster_id, self.founding_id)}{_INDEX_MAX - self.index:020d}-"
@@ -330,10 +330,10 @@ class RestoreRecipe:
     blocks: Sequence[LogBlock]
     # The states that running nodes saved, keyed by log index. The rebuilt ledger must match their digests.
     states: Mapping[int, SavedState]
-    # Returns a recipe for the same ledger from an older snapshot, or raises Rejected if the log has a gap after that
-    # snapshot. It is None if this recipe has no snapshot.
+    # A fallback for a damaged snapshot: it returns a recipe for the same ledger that starts from an older snapshot, or
+    # raises Rejected if the log has a gap after that one. None if this recipe starts from an empty ledger.
     older: "Callable[[], RestoreRecipe] | None" = None
-    # All blocks, sorted by first entry. If a block is damaged, other blocks may contain the same entries.
+    # All blocks of the backup, sorted by first entry, among which to find a replacement for a damaged block.
     spares: Sequence[LogBlock] = ()
 
     @property
@@ -344,7 +344,7 @@ class RestoreRecipe:
 
 @dataclass(frozen=True, slots=True)
 class BackupHistory:
-    """Holds the saved states and log blocks that one bootstrapped cluster has backed up, ordered by log index."""
+    """Describes one cluster's backup: its saved states and its log blocks, both ordered by log index."""
 
     cluster_id: str
     bootstrap_id: int
@@ -354,7 +354,7 @@ class BackupHistory:
     successor: int = 0
     # One error message for each of this cluster's saved states that could not be read.
     damage: Sequence[str] = ()
-    # If only the part needed for the newest ledger was loaded, this function loads the complete history.
+    # Loads the complete history if this object has only what the newest ledger needs. Otherwise it is None.
     whole: "Callable[[], BackupHistory] | None" = None
 
     @property
@@ -375,9 +375,9 @@ class BackupHistory:
 
     @property
     def end(self) -> int:
-        """Return the index of the last log entry in the backup.
+        """Return the index of the last log entry that the backup should be able to restore.
 
-        A saved state counts even if the log blocks do not reach it, so that missing entries do not go unnoticed.
+        If a saved state lies beyond the log blocks, its index is returned, so that a restore reports the gap.
         """
         newest = next(iter(self.snapshots), None)
         return max([self.reach(newest).index, *(state.index for state in self.states)])
@@ -410,7 +410,7 @@ class BackupHistory:
         return self._recipe(index, index)
 
     def _recipe(self, index: int, start_max: int) -> RestoreRecipe:
-        """Return the recipe for `index` that starts from the newest snapshot up to `start_max`, or an empty ledger."""
+        """Return a recipe for entry `index` from the newest snapshot at or before `start_max`, if there is one."""
         snapshot = next((one for one in self.snapshots if one.index <= start_max), None)
         if self.whole is not None and snapshot != next(iter(self.snapshots), None):
             return self.whole()._recipe(index, start_max)
@@ -425,10 +425,10 @@ class BackupHistory:
 
 
 def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
-    """Among the backups with one cluster id, return that of the cluster that has the live ledger, or had it last.
+    """Return the backup of the cluster that most recently ran the ledger, among backups with the same cluster id.
 
-    If every cluster here has been taken over, the last one is returned; its successor backs up elsewhere. Raises
-    Rejected if two clusters ran at the same time, and neither has taken over from the other.
+    That cluster may itself have a successor that backs up elsewhere. Raises Rejected if two clusters ran at the same
+    time, and neither has taken over from the other.
     """
     opened = [one for one in histories if not (one.states and one.states[-1].is_unopened)] or histories
     here = {one.bootstrap_id for one in opened}

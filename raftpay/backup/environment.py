@@ -25,16 +25,14 @@ def _knock(address: str) -> bool | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupEnvironment:
-    """Holds the functions through which backup and failover reach anything outside the node."""
+    """Bundles the I/O and clock functions that backup and failover use, so that the simulator can replace them."""
 
     # Opens the object store at a URL. Raises ConfigError.
     open_store: Callable[[str], ObjectStore] = open_store
     # Creates a thread for blocking calls to a store.
     threads: StepRunnerFactory = StepThread
-    # Reads the wall clock.
     clock_ns: Callable[[], int] = time.time_ns
-    # Tests whether something listens at "host:port". It returns False only if the host refuses the connection, and None
-    # if the host does not answer.
+    # Tries to connect to "host:port". Returns True on success, False if the host refuses, and None if it is silent.
     knock: Callable[[str], bool | None] = _knock
     # Creates a clock that keeps counting while the machine is suspended.
     lease_clock: Callable[[], LeaseClock] = system_lease_clock

@@ -25,7 +25,7 @@ from raftpay.storage.disk import RealDisk
 
 SIGNATURE_BYTES: Final = 64
 _NO_SIGNATURE: Final = bytes(SIGNATURE_BYTES)
-# The fastest zstd level is enough: it shrinks the log to a tenth, and sealed history is compressed already.
+# This is zstd's fastest level. It shrinks the log to a tenth, and history files are compressed already.
 _LEVEL: Final = 1
 _WRITES: Final = """\
 # Writes the backups of {cluster_id}, and cannot read them. Every node's host needs this file: [backup] key.
@@ -79,8 +79,7 @@ class BackupKeys:
         return cls(recipient, identity, signer, signed_by)
 
     def pack(self, data: bytes) -> bytes:
-        """Compress the data, and encrypt it if there is a key. This can run in a thread without stalling the event
-        loop."""
+        """Compress the data, and encrypt it if there is a key. Other threads keep running meanwhile."""
         packed = zstd.compress(data, _LEVEL)
         if self.recipient is None:
             return packed
@@ -109,7 +108,7 @@ class BackupKeys:
             raise CorruptionError(f"{name} is damaged: {error}") from error
 
     def sign(self, name: str) -> bytes:
-        """Return the signature of an object's name. The name contains the content's hash, so this signs the content."""
+        """Sign an object's name. Each name includes the hash of the object's content, so the content is signed too."""
         return _NO_SIGNATURE if self.signer is None else self.signer.sign(name.encode())
 
     def check(self, name: str, signature: bytes) -> None:
@@ -147,8 +146,7 @@ def _read(found: dict[str, object], key: str, make: Callable[[str], T]) -> T | N
 
 
 class _Reader:
-    """Presents bytes as a file. Unlike io.BytesIO it runs Python code, so other threads run during a long
-    encryption."""
+    """Wraps bytes as a file for pyrage. Its `read` is Python code, so other threads get the GIL while it encrypts."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self._offset = memoryview(data), 0

@@ -1,12 +1,12 @@
 """Backs up the log continuously: one follower ships the committed entries to the backup target twice a second.
 
-The nodes do not coordinate. Each node compares the target's log with its own when it starts, and checks the target
-again whenever an entry that it has applied is overdue there. If the entry is missing, that node ships too, until
-another node does. If two nodes ship at once, they write the same entries twice, which is harmless.
+The nodes do not coordinate. At startup, each node compares the target's log with its own. Later it checks the target
+whenever an entry that it has applied should have arrived there. If the entry is missing, the node ships the log itself
+until it sees another node shipping. Two nodes may ship the same entries, which is harmless.
 
-This shipping never delays a payment; only a lease (failover/fence.py) and the synchronous mode (tail_shipper.py) can.
-If the target is slow, full or unreachable, the entries wait in the journal. Entries that the journal compacts in the
-meantime are covered by the next snapshot, which snapshot_shipper.py ships.
+If the target is slow, full or unreachable, the entries wait in the journal. Payments go on, unless the cluster has a
+lease (failover/fence.py) or a synchronous backup (tail_shipper.py). If the journal drops entries before they are
+shipped, snapshot_shipper.py ships a snapshot that covers them.
 """
 
 import asyncio
@@ -65,15 +65,16 @@ class VerificationMonitor:
             self.last_ns = await self._worker.run(lambda: target.open().verified_ns(target.cluster_id, bootstrap_id))
 
 
-# Small log blocks are rewritten as one block once they reach the maximum count or total size below. Fewer than the
-# minimum count are left as they are, because they are large enough already.
+# Small log blocks are merged once there are `_SHORT_BLOCKS_MAX` of them, or they total `_SHORT_BYTES_MAX`. Fewer than
+# `_SHORT_BLOCKS_MIN` blocks of that total size are large enough already, and stay as they are.
 _SHORT_BLOCKS_MIN: Final = 16
 _SHORT_BLOCKS_MAX: Final = 60
 _SHORT_BYTES_MAX: Final = 4 << 20
-# Each node waits this much longer than the node ahead of it in the shipping order before it steps in. A healthy
-# follower never lags this long.
+# A node takes over the shipping when an entry is overdue by this many seconds times the node's position in the shipping
+# order. A healthy follower never lags this long.
 _STUCK_S: Final = 3.0
-# One lease must span this many shipping rounds, and this many changes of shipper, so that neither stops payments.
+# Payments stop if the backup lags by a whole lease. So shipping intervals and timeouts are shortened until this many
+# rounds, and this many changes of the shipping node, fit into one lease.
 _LEASE_ROUNDS: Final = 8
 _LEASE_TAKEOVERS: Final = 3
 _MARKS_MAX: Final = 128
@@ -88,30 +89,30 @@ class _Mark:
     time_s: float
     # The same moment as `time_s`, read from the clock that times leases.
     lease_time_s: float
-    # True if the node was the leader, in which case no later entry had been acknowledged.
+    # True if this node was the leader at that time. No entry after `index` can then have been acknowledged.
     is_leader: bool
-    # True if the node had had time to learn the commit index. Just after a start it has applied only its snapshot.
+    # False just after a start, when `index` may be stale because the node has not yet learned the commit index.
     is_current: bool
 
 
 class LogShipper:
-    """Performs one node's part in the continuous backup of the log. It runs on the event loop."""
+    """Ships the log to the backup target, or checks that another node does. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, name: str) -> None:
         self._target, self._name, self._raft = target, name, target.replica.raft
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
-        # `is_confirmed` is true once the target's log is known to match this node's log; otherwise `fork` may say why
-        # it does not. Everything acknowledged before `acknowledged_s` (lease clock) has been seen in the target.
+        # `is_confirmed` is true once the target's log is known to match this node's log. `fork` describes a mismatch.
+        # The target has every write that was acknowledged before the time `acknowledged_s`, by the lease clock.
         self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
-        # The target is known to cover the log up to entry `_covered`, with blocks or a snapshot. `_complete_s` is the
-        # time of the last mark that is covered.
+        # The target has the log up to entry `_covered`, in blocks or in a snapshot. It has every entry that this node
+        # had applied at the time `_complete_s`.
         self._covered, self._complete_s, self._has_caught_up = 0, self._now_s(), False
-        # When this node applied entries that the target is not yet known to have, oldest first.
+        # The times at which this node had applied entries that are not yet known to be in the target, oldest first.
         self._marks: list[_Mark] = []
-        # The time since which this node has known a leader.
+        # The time since which this node has known who the leader is, or infinity while it does not know.
         self._led_s = math.inf
-        # The target's last block when this node first checked. It is kept until the node has applied that far.
+        # The target's last block at the first check. It is compared with the journal once this node has caught up.
         self._head: LogBlock | None = None
         # The log index of the target's newest saved state when this node first checked, or 0 for none.
         self._state_index = 0
@@ -119,7 +120,7 @@ class LogShipper:
         self._is_stale, self._is_standing_in = True, False
         # The entries of recent small blocks, which will be rewritten as one block.
         self._short: list[Sequence[Entry]] = []
-        # A request waits until the target has the log up to this entry.
+        # The highest log index that a caller of `wait_covered` has waited for.
         self._wanted = 0
         self._progress = LogShipperProgress()
         self.verifications = VerificationMonitor(target)
@@ -161,7 +162,7 @@ class LogShipper:
         return self._covered if self._snapshot_shipper.is_proven else 0
 
     def request_snapshot(self) -> None:
-        """Make this node ship a snapshot, even if that is not its turn."""
+        """Make this node ship a snapshot, even if another node is in charge of shipping."""
         self._snapshot_shipper.request()
 
     async def wait_covered(self, index: int) -> None:
@@ -173,7 +174,7 @@ class LogShipper:
     def _place(self) -> int:
         """Return this node's position in the shipping order. The node at position 0 is expected to ship.
 
-        That is the first connected follower by name. Next come the leader, the other followers, and finally the spares.
+        The order is: the connected follower whose name sorts first, the leader, the other followers, and the spares.
         """
         raft = self._raft
         if raft.is_spare:
@@ -184,8 +185,7 @@ class LogShipper:
         return line.index(self._name)
 
     def _is_awaited(self) -> bool:
-        """Return whether to ship at once, because a successor waits for the last entries or payments wait for a
-        lease or for the backup."""
+        """Return whether to skip the pause before the next round, because payments or a successor wait for it."""
         if self.problem or not self._target.is_used:
             return False
         if not self.is_confirmed:
@@ -251,7 +251,7 @@ class LogShipper:
         await self._ship(applied)
 
     def _overdue_s(self, index: int) -> float:
-        """Return how many seconds ago this node first had entries after `index`, or 0 if it has none."""
+        """Return how many seconds ago this node first applied an entry after `index`, or 0 if it has applied none."""
         return next((self._now_s() - mark.time_s for mark in self._marks if mark.index > index), 0.0)
 
     def _retire_marks(self) -> None:
@@ -279,8 +279,8 @@ class LogShipper:
         self._covered = journal.first_index - 1 if head is None else head.last
         self.is_confirmed, self.fork, self._progress.next = True, "", self._covered + 1
         if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN_LINK:
-            # The target may have a gap before its last block, and a lease must not be renewed across a gap. So only the
-            # newest saved state counts until the next listing.
+            # The target may have a gap before its last block, and a lease is renewed only for a backup without gaps. So
+            # until the blocks are listed, count the log as covered only up to the newest saved state.
             self._covered = min(self._covered, self._state_index)
         return True
 
@@ -298,7 +298,7 @@ class LogShipper:
         blocks = [block for block in found if block.last <= self._raft.applied_index]
         head = max(blocks, key=lambda block: block.last, default=None)
         if head is not None and not links_agree(head.after, link_at(self._target.replica.journal, head.last)):
-            # These blocks were written by another cluster. snapshot_shipper.py reports that conflict.
+            # The target's log differs from this node's, so another cluster wrote it. snapshot_shipper.py reports that.
             return False
         self._covered = max(self._covered, start)
         self._covered = max([self._covered, *(block.last for block in contiguous_blocks(blocks, self._covered))])
@@ -308,7 +308,7 @@ class LogShipper:
         return True
 
     def _list(self, reach: int, next_index: int) -> tuple[list[LogBlock], int]:
-        """Return the blocks that may continue the log, sorted, and the newest snapshot's index if they leave a gap."""
+        """Return the sorted blocks after entry `reach`, and the newest snapshot's index if they leave a gap, else 0."""
         log = self._target.log()
         blocks = [
             *log.chained(next_index),
@@ -339,8 +339,7 @@ class LogShipper:
             await self._compact_blocks(entries)
 
     async def _compact_blocks(self, entries: Sequence[Entry]) -> None:
-        """Rewrite many small blocks as one, so that a restore fetches fewer objects. `expire` removes the small
-        ones."""
+        """Store many small blocks again as one, so that a restore fetches fewer objects. Expiry removes the rest."""
         self._short.append(entries)
         if len(self._short) < _SHORT_BLOCKS_MAX and sum(map(_size, self._short)) < _SHORT_BYTES_MAX:
             return

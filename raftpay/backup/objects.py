@@ -17,8 +17,8 @@ PIECE_BYTES: Final = 8 << 20
 _COUNT_BYTES: Final = 4
 _HASH_BYTES: Final = 32
 _HEX: Final = 2 * _HASH_BYTES
-# Each piece begins with this marker and then a hash. Pieces of format 1 have neither, and begin with the header of age
-# or zstd.
+# Each stored piece of a file begins with this marker and a hash. In backup format 1, pieces had neither, and began with
+# the header of their encryption (age) or compression (zstd).
 _MARK: Final = b"raftpay2"
 _PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
 
@@ -35,7 +35,8 @@ class BackupObjects:
         If the content does not match that hash, no object gets that name, and CorruptionError is raised. `what`
         describes the file in the error message.
         """
-        # The last piece is written last, under the file's own name. Earlier pieces get that name plus their own hash.
+        # `earlier` collects the hashes of all pieces but the last. Each of those is stored as `name` plus its hash. The
+        # last piece is stored last, as `name` itself, and lists those hashes.
         earlier, last = b"", b""
         for piece in _pieces(_checked(parts, name[-_HEX:], f"{what} was not backed up: it")):
             if last:
@@ -47,8 +48,7 @@ class BackupObjects:
         self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(last)))
 
     def file(self, name: str) -> Iterator[bytes]:
-        """Yield the content of a stored file in parts. Raises CorruptionError, possibly at the end, if it is bad or
-        gone."""
+        """Yield a stored file in parts. Raises CorruptionError, possibly at the end, if it is damaged or missing."""
         return _checked(self._file(name), name[-_HEX:], f"{name} in the backup")
 
     def _file(self, name: str) -> Iterator[bytes]:
@@ -60,8 +60,7 @@ class BackupObjects:
         yield self.keys.unpack(name, data[start:])
 
     def piece(self, name: str) -> bytes:
-        """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if it is missing or
-        damaged."""
+        """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if damaged or missing."""
         data = self._get(name)
         if data.startswith(_MARK):
             start = len(_MARK) + _HASH_BYTES
@@ -78,8 +77,7 @@ class BackupObjects:
         return name
 
     def record(self, name: str) -> bytes:
-        """Return the content of a record. Raises CorruptionError if it is damaged, missing, or signed with
-        another key."""
+        """Return a record's content. Raises CorruptionError if it is damaged, missing, or signed with another key."""
         found = self._get(name)
         (data,) = _checked([found[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
         self.keys.check(name, found[:SIGNATURE_BYTES])
@@ -102,7 +100,7 @@ def _wrapped(body: bytes) -> bytes:
 
 
 def _packed_at(data: bytes) -> int:
-    """Return the offset of the payload in a file's last piece, which begins with the hashes of the earlier pieces."""
+    """Return the offset of the data in a file's last piece. The hashes of the earlier pieces come before it."""
     return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
 
 

@@ -40,15 +40,15 @@ class RebuiltLedger:
     bootstrap_id: int
     index: int
     term: int
-    # Nothing that was acknowledged up to this ledger time is missing.
+    # The rebuilt ledger has every write that was acknowledged up to this ledger time.
     complete_until: int
     replica: Replica
     # The last member list in the backup, encoded, or b"" if it is unknown.
     members: bytes = b""
-    # If the ledger may contain uncommitted events, this is the position after the last event known to be committed.
+    # The change feed position after the last event known to be committed. None if all events are committed.
     committed_end: LedgerPosition | None = None
-    # True if the log is the most up-to-date among a majority of the voters. No client can then have been told that an
-    # entry in this log failed.
+    # True if the ledger comes from the most up-to-date log among a majority of the voters. In that case no client has
+    # been told that an entry of this log failed.
     is_of_majority: bool = False
     # The requests that the log has after `index`, if the rebuild was told to stop early.
     unapplied: tuple[LoggedEvent, ...] = ()
@@ -107,10 +107,10 @@ def index_before(
     scratch: Path | None,
     sizes: WindowSizes,
 ) -> int:
-    """Return the index of the last log entry after which `is_after(ledger)` is still false.
+    """Replay the backup until `is_after(ledger)` becomes true, and return the index of the entry before that.
 
-    Once the predicate is true, it must stay true. Raises Rejected if the backup has no such entry, and CorruptionError
-    if the backup is damaged.
+    Once the predicate is true, it must stay true. Raises Rejected if the backup does not cover that point, and
+    CorruptionError if the backup is damaged.
     """
     damage: CorruptionError | None = None
     history = history if history.whole is None else history.whole()
@@ -146,8 +146,8 @@ def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: Rea
     run_steps(snapshots.lacking(part, lacking))
     while lacking:
         for first in range(0, len(lacking), _READ_AT_ONCE):
-            # Files are fetched in parallel groups, because a long history has thousands and a remote store is slow to
-            # answer. Each file is small enough for memory.
+            # Fetch several files at once, because there may be thousands and a remote store is slow to answer. Each
+            # file is small enough to keep in memory.
             some = lacking[first : first + _READ_AT_ONCE]
             contents = parallel_map(lambda file: [*read(file.name, file.digest.hex())], some)
             for file, parts in zip(some, contents, strict=True):
@@ -161,9 +161,9 @@ def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: Rea
 
 
 def copy_state(source: Disk, disk: Disk, cluster_id: str, snapshot: SnapshotObject) -> None:
-    """Copy a snapshot and its sealed files between data directories, together with the indexes derived from them.
+    """Copy a snapshot, its sealed history files and their index files from one data directory to another.
 
-    Deriving the indexes again would take longer than all the rest.
+    The indexes could be rebuilt from the history files, but that would take longer than all the copying.
     """
     fetch_state(disk, cluster_id, snapshot, lambda name, _digest: read_parts(source, name))
     disk.make_folder(DERIVED_FOLDER)
@@ -197,8 +197,7 @@ def _begun(
         disk = RealDisk(Path(folder))
         if recipe.snapshot is not None:
             fetch_state(disk, recipe.cluster_id, recipe.snapshot, partial(backups.file, recipe))
-            # Indexes are derived only with the default parts, because other parts may use another format for sealed
-            # files.
+            # A caller that passes its own `parts` may store history in another format, which `derive_all` cannot index.
             if parts is None:
                 derive_all(disk.root, recipe.cluster_id)
         journal = JournalOptions(cluster_id=recipe.cluster_id, reserve_bytes=0)
@@ -210,7 +209,7 @@ def _begun(
 
 
 def _take(entry: Entry, replica: Replica) -> None:
-    """Apply one log entry, then seal any completed segments to disk so that they leave memory."""
+    """Apply one log entry, and move any completed segments of the transfer history from memory to disk."""
     apply_entry(entry, replica.machine)
     for segment in replica.ledger.segments():
         run_steps(replica.archive.seal(segment.rows()))
@@ -218,11 +217,10 @@ def _take(entry: Entry, replica: Replica) -> None:
 
 
 def _compare(replica: Replica, recipe: RestoreRecipe, index: int, differences: dict[str, CorruptionError]) -> None:
-    """Compare the rebuilt ledger with the state that a node saved after entry `index`, if there is such a state.
+    """Compare the rebuilt ledger with the digest that a node saved after entry `index`, if there is one.
 
-    `differences` collects the first mismatch for each node. A later match with another node clears the mismatch.
-    Applying the log never repairs a diverged ledger, so that match proves that the rebuilt ledger was right, and the
-    first node's memory was wrong.
+    `differences` collects the first mismatch for each node. A match clears the mismatches of all other nodes: a
+    diverged ledger never becomes right again, so the match proves that those nodes were wrong and not the rebuild.
     """
     saved = recipe.states.get(index)
     if saved is None:

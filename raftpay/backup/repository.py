@@ -61,7 +61,7 @@ HISTORY: Final = "history"
 KEY: Final = "key/recipient"
 _NO_KEY: Final = "no key"
 _READ_AT_ONCE: Final = 8
-# Reading this many of the newest saved states is enough to find the newest snapshot, whichever nodes saved them.
+# The newest snapshot is looked for in this many of the latest saved states, which may come from different nodes.
 _NEWEST_STATES: Final = 8
 _HASH: Final = "[0-9a-f]{64}"
 _STATE: Final = re.compile(rf"v\.([a-z0-9-]+)\.([0-9a-f]+)\.[0-9]{{20}}-{_HASH}")
@@ -92,7 +92,8 @@ class BackupRepository:
     def bind_key(self) -> None:
         """Record this writer's public key in the store. Raises ConfigError if the existing backups use another key.
 
-        Sealed files are stored only once, encrypted for the first key. With two keys, neither identity could restore.
+        Backups share their history files, which are encrypted only once. If a store mixed two keys, neither private key
+        could decrypt a whole backup.
         """
         own = str(self.objects.keys.recipient or _NO_KEY).encode()
         if (found := self.store.get(KEY)) is None:
@@ -106,15 +107,14 @@ class BackupRepository:
             )
 
     def _has_signed(self) -> bool:
-        """Return whether our key signed one of the first saved states, which proves that it is the store's key."""
+        """Return whether this writer's key has signed one of the first few saved states that the store lists."""
         names = [f"{STATES}/{name}" for name in self.store.list(STATES, limit=_NEWEST_STATES)]
         return any((self.store.get(name) or b"")[:SIGNATURE_BYTES] == self.objects.keys.sign(name) for name in names)
 
     # ---- files of the data directory
 
     def file(self, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:
-        """Yield the content of one file of the recipe's snapshot. Raises CorruptionError if it is damaged or
-        missing."""
+        """Yield one file of the recipe's snapshot in parts. Raises CorruptionError if it is damaged or missing."""
         return self.objects.file(object_name(recipe.cluster_id, recipe.bootstrap_id, name, digest))
 
     def snapshot_sizes(self, cluster_id: str, bootstrap_id: int) -> dict[str, int]:
@@ -129,8 +129,7 @@ class BackupRepository:
         return states | blocks | self.snapshot_sizes(history.cluster_id, history.bootstrap_id)
 
     def read_all(self, history: BackupHistory) -> None:
-        """Verify every snapshot and log block, including those needed only for earlier times. Raises
-        CorruptionError."""
+        """Read every snapshot and log block, however old, to verify it. Raises CorruptionError."""
         for snapshot in history.snapshots:
             for _ in self.file(history.reach(snapshot), snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
                 continue
@@ -165,8 +164,7 @@ class BackupRepository:
         return LogBlock(first, last, time_ns, name, before, after)
 
     def entries(self, recipe: RestoreRecipe) -> Iterator[Entry]:
-        """Yield the log entries that the recipe applies. Raises CorruptionError if they are damaged or from two
-        logs."""
+        """Yield the log entries that the recipe applies. Raises CorruptionError for damage or a forked log."""
         index, known = recipe.first - 1, UNKNOWN_LINK
         for block, entries in self._read_along(recipe):
             start, stop = index + 1 - block.first, recipe.index + 1 - block.first
@@ -181,7 +179,7 @@ class BackupRepository:
         assert index >= recipe.index, (index, recipe.index)
 
     def _read_along(self, recipe: RestoreRecipe) -> Iterator[tuple[LogBlock, list[Entry]]]:
-        """Yield consecutive blocks with their entries, up to the recipe's end, replacing damaged blocks if possible."""
+        """Yield each block that the recipe needs, with its entries. Overlapping blocks stand in for a damaged one."""
         index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
         # Blocks are read in parallel. There may be one block per second for days, and fetching a block from a remote
         # store takes longer than applying it.
@@ -270,12 +268,12 @@ class BackupRepository:
     def histories(self, cluster_id: str | None = None, *, is_whole: bool = True) -> list[BackupHistory]:
         """Return the backup history for each bootstrap id, with the most recently active cluster last.
 
-        `cluster_id` limits the result to one cluster id. With `is_whole=False`, only what each newest ledger needs is
-        loaded, at a cost that does not grow with the backup's age. Raises FormatVersionError, and CorruptionError if
-        there are saved states but none can be read.
+        `cluster_id` limits the result to one cluster id. `is_whole=False` loads only what is needed to restore each
+        cluster's latest state, so the cost does not grow with the backup's age. Raises FormatVersionError, and
+        CorruptionError if there are saved states but none can be read.
         """
         found: dict[tuple[str, int], list[SavedState]] = {key: [] for key in self._bootstrap_ids()}
-        # The names of format 1 states do not include their cluster, so all these states must be read.
+        # States of backup format 1 sort before "v". Their names do not tell the cluster, so each one must be read.
         names = takewhile(lambda name: name < "v", (name for name, _ in list_paged(self.store, STATES, page=8)))
         for state in self._read_states([name for name in names if _OLD_STATE.fullmatch(name)]):
             found.setdefault((state.cluster_id, state.founding_id), []).append(state)
@@ -302,7 +300,7 @@ class BackupRepository:
         )
 
     def _bootstrap_ids(self) -> Iterator[tuple[str, int]]:
-        """Yield each cluster id and bootstrap id that has saved states of format 2, using one request for each."""
+        """Yield the cluster id and bootstrap id of each cluster that has saved states of format 2."""
         after = "v"
         while name := next(
             filter(None, (_STATE.fullmatch(name) for name, _ in list_paged(self.store, STATES, after, 8))), None
@@ -311,8 +309,10 @@ class BackupRepository:
             after = f"v.{name[1]}.{name[2]}.~"
 
     def _successor(self, cluster_id: str, bootstrap_id: int, here: Sequence[tuple[str, int]]) -> int:
-        """Return the first of a cluster's successors that has a backup in this store, or else its last
-        successor, or 0."""
+        """Return the bootstrap id of the cluster that took over from this one, or 0 if none did.
+
+        After several takeovers, this is the first successor that has a backup `here`, or else the last successor.
+        """
         try:
             _, *later = successor_chain(self.store, cluster_id, bootstrap_id)
         except CorruptionError as error:
@@ -373,7 +373,7 @@ def open_backups(url: str, key: Path | None, environment: BackupEnvironment = RE
 def open_to_write(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
     """Open the backups at a URL for writing.
 
-    Raises ConfigError if they cannot be opened, the store allows overwrites, the key file can only read, or the
+    Raises ConfigError if they cannot be opened, the store allows overwrites, `key` is the decryption key, or the
     existing backups use another key.
     """
     backups = open_backups(url, key, environment)

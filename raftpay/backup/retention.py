@@ -16,7 +16,7 @@ from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import StorageError
 
 _DAY_NS: Final = 86_400 * 10**9
-# The tail of a synchronous backup is kept this long, because a restore that is under way may have listed it.
+# Expiry keeps the small blocks of a synchronous backup for this long, because a running restore may still need them.
 _TAIL_KEPT_NS: Final = 6 * 3600 * 10**9
 
 
@@ -27,8 +27,8 @@ def expire(
     found = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns)
     if not is_dry_run:
         remove(backups, found)
-    # Abandoned uploads are listed last. The delete markers left by a standby's write probes can make this listing time
-    # out, and that must not prevent the main removal.
+    # List abandoned uploads only after the main removal, because this listing can time out: in a versioned bucket, each
+    # test write of a standby leaves a delete marker in the same folder.
     try:
         parts = abandoned_parts(backups.store, now_ns)
     except StorageError as error:
@@ -45,9 +45,10 @@ def expire(
 def expire_tails(
     backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
 ) -> tuple[int, int]:
-    """Remove the small blocks of synchronous backups that ordinary blocks repeat. Return their count and their size.
+    """Remove the small blocks of a synchronous backup once ordinary blocks have the same entries.
 
-    There may be millions, so they are removed page by page. Call this before `expire`. Raises StorageError.
+    Returns their count and total size. There may be millions, so they are removed page by page. Call this before
+    `expire`. Raises StorageError.
     """
     histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
     count = size_bytes = 0
@@ -71,15 +72,15 @@ def remove(backups: BackupRepository, names: Collection[str]) -> None:
 
 
 def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> dict[str, int]:
-    """Return the size in bytes of each object that is not needed to restore the `keep_days` before the newest backup.
+    """Return the size in bytes of each object that the retention period of `keep_days` no longer needs, by name.
 
-    The objects are in a safe order for removal: whatever is left at any moment can be restored.
+    Removing the objects in the returned order is safe: whatever is left at any moment can be restored.
     """
     histories = [history for history in backups.histories(cluster_id) if history.states]
     if not histories:
         return {}
-    # The retention period counts back from the newest backup. Otherwise a stalled backup or a clock that is ahead would
-    # expire the last backups.
+    # The retention period counts back from the newest backup, not from now. Otherwise the last backups would expire
+    # whenever backing up stalls or a clock runs ahead.
     last = active_history(histories)
     oldest_ns = min(now_ns, last.last_ns) - keep_days * _DAY_NS
     found = dict[str, int]()
@@ -101,8 +102,8 @@ def _before(backups: BackupRepository, history: BackupHistory, base: int) -> dic
     states = [state.name for state in history.states if state.start < base]
     needed = contiguous_blocks(history.blocks, base)
     end, names = needed[-1].last if needed else base, {block.name for block in needed}
-    # A newer block with the same entries may be the repair of a damaged block. So a duplicate is removed only if the
-    # block that is kept is at least as new.
+    # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have been
+    # written to replace a damaged block.
     times = {block.last: block.time_ns for block in needed}
     lasts = sorted(times)
     log = [

@@ -26,19 +26,20 @@ from raftpay.storage.snapshots import SnapshotInfo, StateFile
 
 logger = logging.getLogger("raftpay.node")
 
-# A new state is saved after this time or this many bytes of log, because a restore must apply the log after the newest
-# state. Applying 32 MiB takes about five seconds. If the snapshot is larger than that, its size is the threshold.
+# A snapshot and a digest are shipped after this time or this many bytes of log, to limit what a restore must replay.
+# Replaying 32 MiB takes about five seconds. If the snapshot is larger, its size replaces the limit in bytes.
 _STATE_INTERVAL_S: Final = 600.0
 _STATE_LOG_BYTES: Final = 32 << 20
-# The backup is checked at this interval, plus one second for each page of names that the last check listed.
+# The backup is checked for missing objects at this interval, plus one second for each thousand objects.
 _CHECK_INTERVAL_S: Final = 10.0
-# Each check reads back this many bytes, rotating through the objects. Any excess counts against the next checks.
+# Each check of the backup downloads about this many bytes to detect damage, and continues where the last one stopped.
+# If a check reads more, the following checks read less.
 _READ_BACK_BYTES: Final = 256 << 10
 _READ_BACK_OBJECTS: Final = 32
 _RETRY_S_MAX: Final = 5.0
 _EXPIRE_INTERVAL_S: Final = 86_400.0
 _EXPIRE_RETRY_S: Final = 600.0
-# A change of log shipper, or a failure, must last this long before it changes which node ships snapshots.
+# Another node takes over the shipping of snapshots only after a failure, or a change of log shipper, lasts this long.
 _SETTLED_S: Final = 3.0
 
 
@@ -46,7 +47,7 @@ _SETTLED_S: Final = 3.0
 class LogShipperProgress:
     """Holds the progress of the log shipper, which shares it with the snapshot shipper."""
 
-    # The index of the first log entry after those in the target.
+    # The index of the next log entry to ship.
     next: int = 0
     # The time since which this node has been shipping the log, or None if it is not shipping.
     since_s: float | None = None
@@ -64,20 +65,20 @@ class SnapshotShipper:
         self._worker, self._expiry, self._preflight = (
             StoreWorker(target.replica, target.environment.threads) for _ in range(3)
         )
-        # `broken_s` is the time since which the backup has not been known to be restorable, or infinity while it is.
+        # `broken_s` is the time since which a restore might fail, or infinity while the backup is restorable.
         self.broken_s = self._failing_s = math.inf
         # The last state that this node has saved in the target.
         self._state: SavedState | None = None
         # The files of the last saved state's snapshot, keyed by object name.
         self._files: Mapping[str, StateFile] = {}
         self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
-        # The log has been checked at least once up to entry `_checked`. The next snapshot must reach entry `_skipped`,
-        # because earlier entries may not have been shipped.
+        # `_checked` is the last log entry that a check has looked for in the target. Entries up to `_skipped` may never
+        # have been shipped, so the next snapshot must cover them.
         self._checked = self._skipped = self._read_excess_bytes = 0
         # The names of the log blocks that were found damaged.
         self._damaged: set[str] = set()
-        # `_read_back` names the last object that was read back. `damage` describes a damaged object that this node is
-        # not allowed to remove, or is "".
+        # `_read_back` names the last object that a check has downloaded. `damage` describes a damaged object that this
+        # node has failed to remove, or is "".
         self._read_back = self.damage = self._noted_cas = ""
 
     def start(self) -> None:
@@ -116,7 +117,7 @@ class SnapshotShipper:
         return self._now_s() - self._failing_s > _SETTLED_S
 
     def skipped(self, index: int) -> None:
-        """Note that entries up to `index` may be missing from the backup, so that a new snapshot is shipped."""
+        """Request a snapshot that covers the entries up to `index`, because they may be missing from the backup."""
         self._skipped = index
         self.request()
 
@@ -133,8 +134,7 @@ class SnapshotShipper:
         return since_s is not None and (not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S)
 
     async def _round(self) -> None:
-        # After a failure or a gap, this node continues even if another node ships now, because that node may not know
-        # of the problem.
+        # Only the node that ships the log goes on, or a node that has found a problem: the others may not know of it.
         if not self._target.is_used or not (self._is_active_shipper() or self.broken_s < math.inf or self.damage):
             self._check_due_s = 0.0
             return
@@ -157,7 +157,7 @@ class SnapshotShipper:
     # ---- saved states
 
     async def _ship_state(self) -> None:
-        """Ship the newest snapshot and the ledger's current digest, with which a restore verifies snapshot and log."""
+        """Ship the newest snapshot, and then a `SavedState` with the ledger's digest, against which restores check."""
         target, raft, snapshot = self._target, self._replica.raft, self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = self._state_due_s = 0
@@ -215,7 +215,7 @@ class SnapshotShipper:
     # ---- checks
 
     async def _check(self) -> None:
-        """Check that the target has everything needed to restore this node's last state, and read some objects back."""
+        """Check that the target has all objects of this node's last saved state, and test a few for damage."""
         state = self._state
         assert state is not None, "until there is one, a state is due"
         pieces, missing = await self._worker.run(partial(self._look_for_files, state))
@@ -240,15 +240,15 @@ class SnapshotShipper:
         self.request()
 
     def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
-        """Return the sizes of the stored pieces of the state's files, and the names of the objects that are missing."""
+        """Look for the state's files in the target. Return the size of each piece found, and the missing names."""
         backups = self._target.open()
         pieces = stored_pieces(backups, self._files) if self._files else {}
         return pieces, incomplete_files(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])
 
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
-        """Read back the next few objects, and return the name of a damaged object, or "".
+        """Download and verify the next few objects. Return the name of the first damaged one, or "".
 
-        A damaged piece of a file is removed, so that it can be written again.
+        If that object is a piece of a file, it is removed, so that it can be uploaded again.
         """
         backups = self._target.open()
         self._read_excess_bytes = max(0, self._read_excess_bytes - _READ_BACK_BYTES)
@@ -271,8 +271,8 @@ class SnapshotShipper:
     async def _repair_log(self, start: int) -> list[LogBlock] | None:
         """Ship the entries after `start` that the target lacks, and return the blocks found after `start`.
 
-        Returns None if the journal no longer has those entries. A standby also needs earlier entries, so each entry is
-        checked once even if a snapshot covers it by now.
+        Returns None if the journal no longer has a missing entry. Entries before `start` are checked too if no earlier
+        call has checked them, because a standby needs every entry even if a snapshot covers it.
         """
         journal, last = self._replica.journal, self._progress.next - 1
         begin = min(start, max(self._checked or start, journal.first_index - 1))
@@ -293,9 +293,9 @@ class SnapshotShipper:
         return [block for block in blocks if block.last > start]
 
     def _report_fork(self, index: int) -> None:
-        """Request a snapshot beyond the log blocks that another cluster wrote here, and raise StorageError.
+        """Raise StorageError because another cluster has written its log to this backup, at entry `index`.
 
-        Those blocks cannot be removed, so only a later snapshot makes the backup restorable again.
+        Its blocks cannot be removed, so a snapshot after `index` is requested to make the backup restorable again.
         """
         snapshots = self._replica.raft.snapshots
         if snapshots is not None and snapshots.index <= index < self._replica.raft.applied_index:
@@ -307,8 +307,7 @@ class SnapshotShipper:
         )
 
     async def _run_preflight(self) -> None:
-        """Test in advance that this node could ship, and record the cluster's trusted CAs in the target for
-        standbys."""
+        """Test that this node could write to the target, and record there which CAs it trusts, for standbys to read."""
         target, tls = self._target, self._replica.raft.options.tls
         if not target.is_used:
             if target.config.key is not None and not self._replica.machine.epoch.is_copy:

@@ -1,13 +1,14 @@
-"""Ships a leader's committed entries at once while the backup is synchronous, and releases them for applying.
+"""Implements the synchronous backup, in which the leader stores each committed entry in the target before applying it.
 
-An entry is released (raft/release_gate.py) when all of these hold:
+The leader releases an entry for applying (raft/release_gate.py) when both of these are true:
 
-1. The target has a saved state, and every entry from there up to this one.
-2. After the entry was stored, the target has listed the mode's marker and no successor. A successor makes its claim
-   before it lists the log, so it either finds the entry or is seen here. No clock is involved.
+1. The target has a saved state, and every entry from that state up to this entry.
+2. A listing made after the entry was stored shows this synchronous backup's marker, and no successor cluster. A
+   successor records itself before it reads the log, so either it finds the entry or the listing shows the successor. No
+   clock is involved.
 
-The blocks go into the tail of the log (catalog.py). log_shipper.py ships the same entries again once they are applied,
-in far fewer blocks. After any failure, and in each new term, this module first lists what the target has.
+The entries go into small blocks in the log's `.tail` folder (catalog.py). Once they are applied, log_shipper.py ships
+them again in far fewer blocks. After any failure, and in each new term, this module first lists what the target has.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ from raftpay.log import log_line
 
 logger = logging.getLogger("raftpay.node")
 
-# This many blocks may be on their way at once.
+# At most this many log blocks are uploaded at once.
 BLOCKS_IN_FLIGHT_MAX: Final = 4
 _RETRY_S: Final = 0.2
 
@@ -39,20 +40,20 @@ class _NoSnapshotError(StorageError):
 
 @dataclass(slots=True)
 class _Session:
-    """Tracks the shipping in one Raft term and one period of the mode, until something fails."""
+    """Tracks the uploads of a leader. A failure, a new Raft term or a new synchronous backup starts a new session."""
 
     term: int
     mode_term: int
-    # The first entry that is not on its way yet, or 0 until the target has been listed.
+    # The index of the next entry to upload, or 0 until the target has been listed.
     next: int = 0
-    # The entries up to this index are safe to release.
+    # The entries up to this index are safely in the target, so they can be applied.
     safe_index: int = 0
-    # The last index of each later block that is safe, by its first index. Blocks may arrive out of order.
+    # The blocks that were stored before an earlier upload finished, as a mapping from first index to last index.
     early: dict[int, int] = field(default_factory=dict)
 
 
 class TailShipper:
-    """Performs the leader's part of the synchronous backup. It runs on the event loop."""
+    """Uploads committed entries on the leader, and then lets Raft apply them. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
         self._shipping = shipping
@@ -76,7 +77,7 @@ class TailShipper:
             await worker.stop()
 
     async def mark_target(self, term: int) -> None:
-        """Prepare the target for a mode that begins in this Raft term. Raises StorageError."""
+        """Record in the target that the backup becomes synchronous in this Raft term. Raises StorageError."""
 
         def mark() -> None:
             self._newest_state_index()
@@ -86,14 +87,15 @@ class TailShipper:
         await self._marking.run(mark)
 
     def ship(self) -> None:
-        """Start shipping the committed entries that wait. The Raft engine calls this, so it only starts a task."""
+        """Start a task that uploads the committed entries. The Raft engine calls this method, so it must not block."""
         raft, session = self._raft, self._session
         if not self._idle or raft.role != "leader":
             return
         if session is not None and self._is_current(session):
             if 0 < session.next <= raft.commit_index:
                 self._begin(self._ship_waiting, session)
-        # Once an entry of its own term is committed, a leader knows all entries that earlier leaders have shipped.
+        # Start a session only after an entry of this term is committed. By then, the commit index covers everything
+        # that earlier leaders have uploaded.
         elif self._now_s() >= self._retry_s and self._replica.journal.term_at(raft.commit_index) == raft.term:
             self._session = _Session(raft.term, self._replica.machine.synchronous_term)
             self._begin(self._survey, self._session)
@@ -122,7 +124,8 @@ class TailShipper:
             if session is self._session:
                 self._session, self._retry_s = None, self._now_s() + _RETRY_S
             if isinstance(error, _NoSnapshotError):
-                # Other nodes step in only for overdue applied entries, and none is applied until this is repaired.
+                # This node must ship the snapshot. Other nodes step in only when entries that they have applied are
+                # missing from the target, and no entry is applied until the target has a snapshot.
                 self._shipping.request_snapshot()
             if isinstance(error, DamagedFileError):
                 await self._replica.scrubber.check_now(error.name)
@@ -138,8 +141,8 @@ class TailShipper:
         head = await worker.run(partial(self._find_head, self._raft.commit_index))
         if head is not None and self._is_current(session):
             self._check_is_own(head)
-            # Only applied entries get into the log's ordinary blocks. A node that has restarted must apply that far
-            # before it can repair the target, which the next step may need.
+            # Some node has applied the entries up to `head`, because ordinary blocks contain only applied entries. Let
+            # this node apply them too: after a restart, it cannot repair the target until it has.
             self._raft.gate.note_applied_elsewhere(head.last)
         start, blocks = await worker.run(self._list)
         is_safe = await worker.run(partial(self._may_release, session))
@@ -159,7 +162,7 @@ class TailShipper:
         await self._ship_waiting(worker, session)
 
     def _check_is_own(self, block: LogBlock) -> None:
-        """Raise StorageError if the block is from another log, as when this cluster runs on old copies of its disks."""
+        """Raise StorageError if the block does not match this node's log, for example after a start from old disks."""
         journal = self._replica.journal
         if block.last > self._raft.commit_index or not links_agree(block.after, link_at(journal, block.last)):
             raise StorageError(fork_message(block.last))
@@ -188,7 +191,7 @@ class TailShipper:
             entries = journal.entries(session.next, self._raft.commit_index, bytes_max=READ_BYTES_MAX)
             session.next = entries[-1].index + 1
             store = self._target.block_writer(entries, is_tail=True)
-            # Blocks are shipped even after a successor was seen, because it can open sooner with the closing entry.
+            # Upload even if a successor is recorded, because the entry that closes this ledger lets it open sooner.
             if await worker.run(partial(self._store_and_look, store, session)) and self._is_current(session):
                 self._release(session, first=entries[0].index, last=entries[-1].index)
 

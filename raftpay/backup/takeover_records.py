@@ -2,17 +2,18 @@
 
     end-CLUSTER-BOOTSTRAP_ID/heir                    the bootstrap id of the successor
     end-CLUSTER-BOOTSTRAP_ID/lease-N                 empty; the cluster's leaders have a lease of N seconds
-    end-CLUSTER-BOOTSTRAP_ID/synchronous-TERM-PLACE  empty; the backup that became synchronous in that term goes here
+    end-CLUSTER-BOOTSTRAP_ID/synchronous-TERM-PLACE  empty; the backup here became synchronous in that Raft term
     trust-CLUSTER-BOOTSTRAP_ID/NUMBER-FINGERPRINT    empty; the highest number names the CAs that the cluster trusts
 
 A cluster has at most one successor, because only one writer can create the object that names it. Leaders poll the
 `end-` folder, and stop acknowledging N seconds after their last successful poll. `lease-0` means that they never stop.
 
-PLACE is a hash of the target's location, so a marker does not count in a copy of the target, which may lag. The term 0
-stands for any term. An operator writes it when the target is lost, and another one takes its place.
+PLACE is a hash of the target's location. It keeps the `synchronous-` marker from being valid in a copy of the target,
+because a copy may lag. A marker with TERM 0 is valid for every term. An operator writes one when replacing a lost
+target.
 
-A standby reads the trust records to tell whether the primary's clients could use it. These records are not signed,
-because they only cause a warning, and nothing is trusted because of them.
+A standby reads the `trust-` records to tell whether it would accept the certificates of the primary's clients. They are
+not signed, because they never grant access to anything.
 """
 
 import hashlib
@@ -35,13 +36,13 @@ CLOCK_RATE_MAX: Final = 1.05
 
 @dataclass(frozen=True, slots=True)
 class Promises:
-    """Holds what a cluster's leaders have recorded in the target about when they acknowledge."""
+    """Lists the leases and the synchronous-backup markers that a cluster's leaders have recorded in the target."""
 
     leases_s: list[float]
     markers: list[str]
 
     def is_synchronous(self, term: int, place: str) -> bool:
-        """Return whether this is the target of the synchronous backup that began in this term. 0 gives False."""
+        """Return whether the backup at the location `place` became synchronous in Raft term `term` (0 for never)."""
         return term > 0 and any(_marker(one, place) in self.markers for one in (term, ANY_TERM))
 
 
@@ -84,10 +85,10 @@ class SuccessorRecord:
         return int(name, 16)
 
     def watch(self, lease_s: float) -> int:
-        """Record this lease if it is missing, and return the successor's bootstrap id.
+        """Record the lease length in the target if it is missing, and return the successor's bootstrap id, or 0.
 
-        Returns 0 only on positive evidence: the target lists the lease, and no successor beside it. So any cluster that
-        claims the succession later will find the lease.
+        0 is returned only if one listing shows the lease record and no successor. That guarantees that any later
+        successor will see the lease.
         """
         lease = f"lease-{lease_s:g}"
         if lease not in (names := self._store.list(self._folder)):
@@ -99,8 +100,7 @@ class SuccessorRecord:
         return successor
 
     def leases_s(self) -> list[float]:
-        """Return the lease lengths that the cluster's leaders have recorded. The list is empty if no leader has
-        polled."""
+        """Return the lease lengths that the cluster's leaders have recorded, or [] if none has polled the target."""
         return self.promises().leases_s
 
     def promises(self) -> Promises:
@@ -110,9 +110,9 @@ class SuccessorRecord:
         self._store.put_new(f"{self._folder}/{_marker(term, place)}", b"")
 
     def may_release(self, term: int, place: str) -> bool:
-        """Return whether every successor will find what a synchronous backup has stored here so far.
+        """Return True if no successor is recorded yet, so that any successor will find the entries stored so far.
 
-        As in `watch`, that needs positive evidence: one listing that has the mode's marker, and no successor.
+        The same listing must show the marker of this synchronous backup. If it shows neither, StorageError is raised.
         """
         names = self._store.list(self._folder)
         if _SUCCESSOR not in names and not _promises_in(names).is_synchronous(term, place):
@@ -153,7 +153,7 @@ class TrustRecord:
             self._store.put_new(f"{self._folder}/{number + 1:010d}-{fingerprint}", b"")
 
     def differs_from(self, fingerprint: str) -> bool:
-        """Return whether the cluster trusts other CAs. A cluster without TLS, or on an older release, gives False."""
+        """Return whether the recorded CA fingerprint differs from this one. Returns False if none is recorded."""
         return self._last()[1] not in ("", fingerprint)
 
     def _last(self) -> tuple[int, str]:

@@ -38,10 +38,10 @@ class BackupTarget:
 
     @property
     def is_used(self) -> bool:
-        """Return whether this node should use the target. A test copy never does, nor a ledger that is not open yet."""
+        """Return whether this node should use the target. Test copies and ledgers that were never opened must not."""
         raft, epoch = self.replica.raft, self.replica.machine.epoch
-        # A node that is still fetching its data has only the first log entry. Its ledger looks open, but is not yet the
-        # cluster's ledger.
+        # Exclude a node that is still fetching its data. It has applied only the first log entry, so its ledger looks
+        # open although it is not yet the cluster's ledger.
         is_member = raft.is_voter or raft.is_spare
         return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.successor != 0)
 
@@ -60,9 +60,9 @@ class BackupTarget:
         return backups
 
     def check_writable(self) -> None:
-        """Test that this node could write to the target, but only after another node has recorded its key there.
+        """Test that this node could write to the target. Does nothing until the target records an encryption key.
 
-        The first writer fixes the key, and a node that is not shipping must not make that choice.
+        The first writer's key becomes the key of the whole target, and a mere test must not decide that.
         """
         if not self._may_write and self.open().store.has(KEY):
             self.open_to_write()
@@ -84,9 +84,9 @@ class BackupTarget:
         return await worker.run(self.block_writer(entries))
 
     def block_writer(self, entries: Sequence[Entry], *, is_tail: bool = False) -> Callable[[], LogBlock]:
-        """Return a function for a worker's thread that stores journal entries as one block. Raises StorageError."""
+        """Return a blocking function that stores these journal entries as one block. Raises StorageError."""
         first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
-        # The entries of the tail are not applied yet, so there are no digests for them.
+        # A synchronous backup (`is_tail`) stores entries before they are applied, so no ledger digests exist for them.
         samples = [] if is_tail else [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)
         return lambda: self.open_to_write().put_entries(
@@ -96,7 +96,7 @@ class BackupTarget:
     def _accept(self, backups: BackupRepository, identity: str) -> None:
         """Raise StorageError if the target's URL now leads to a different folder that has no backup of this cluster.
 
-        An unmounted volume looks like that. Its empty mount point would show no successor, and would accept any backup.
+        This detects an unmounted volume. Its empty mount point would accept backups, and would hide a takeover.
         """
         disk, url = self.replica.disk, self.config.target
         note = f"{url}\n{identity}\n".encode()

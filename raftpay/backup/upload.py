@@ -1,7 +1,8 @@
-"""Uploads a backup from the data directory of a running node. The snapshot shipper reuses the functions for files.
+"""Uploads a backup from the data directory of a running node. snapshot_shipper.py shares the code that uploads files.
 
-The node does no work for such a backup. Sealed files and snapshots never change, and the journal is read in the same
-way as at a node's start. Only entries that the node has applied are included, because those are known to be committed.
+Another process can do this without burdening the node. Sealed history files and snapshots never change, and the journal
+is read as at a node's start. Only entries that the node has applied are included, because only those are surely
+committed.
 """
 
 import re
@@ -26,7 +27,7 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists
 
 BLOCK_BYTES_MAX: Final = 16 << 20
-# The node keeps writing during a backup, so a file may be inconsistent or gone. The backup is then tried again.
+# A backup is tried this many times, because the running node may change or remove a file while it is being read.
 _TRIES_MAX: Final = 5
 # Every piece of a stored file except the last has this suffix in its name.
 _PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
@@ -41,7 +42,7 @@ class AppliedState:
     index: int
     # The digest of the whole ledger state after that entry.
     digest: str
-    # `peers` and `is_unopened` are copied into the `SavedState`, which explains them.
+    # `SavedState` explains the next two fields.
     peers: Mapping[str, str] = field(default_factory=dict)
     is_unopened: bool = False
 

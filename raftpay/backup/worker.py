@@ -14,14 +14,14 @@ from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, call
 logger = logging.getLogger("raftpay.node")
 
 _STEP_S: Final = 0.05
-# A failure counts as lasting only after this many seconds, because a store may fail briefly.
+# `lasting_problem` reports a failure only after this many seconds, so that a brief outage of the store is ignored.
 _LASTING_S: Final = 5.0
 
 T = TypeVar("T")
 
 
 async def sleep_unless(seconds: float, is_awaited: Callable[[], bool]) -> None:
-    """Sleep for `seconds`, but return early once `is_awaited()` reports that somebody needs the next round."""
+    """Sleep for `seconds`, but return early once `is_awaited()` is true."""
     loop = asyncio.get_running_loop()
     end_s = loop.time() + seconds
     while True:

@@ -82,12 +82,16 @@ class AdminMethods(ClientCore):
     async def pause_automation(self, seconds: float, reason: str = "", *, deadline_s: float | None = None) -> None:
         """Stop spares from replacing voters for `seconds`, at most 7 days. 0 ends the pause. Payments are not affected.
 
-        A standby learns of the pause only through the log. `raftpay maintenance` also records it in the backup target.
+        A standby learns of this pause only once it has applied the log entry with the pause. The command `raftpay
+        maintenance` also records the pause in the backup target.
         """
         await self._ask(Operations.pause_automation, rows.Pause(seconds, reason), deadline_s=deadline_s)
 
     async def remove_member(self, name: str, *, deadline_s: float | None = None) -> int:
-        """Remove a node, alive or dead. A leader first hands over leadership. Returns and raises like `add_member`."""
+        """Remove a node, whether it is running or not. If it is the leader, it first hands over leadership.
+
+        The return value and the errors are those of `add_member`.
+        """
         return (await self._ask(Operations.remove_member, rows.MemberName(name), deadline_s=deadline_s)).index
 
     async def hand_over(self, name: str, *, deadline_s: float | None = None) -> int:
@@ -95,14 +99,15 @@ class AdminMethods(ClientCore):
         return await self._ask(Operations.hand_over, rows.MemberName(name), deadline_s=deadline_s)
 
     async def finish_upgrade(self, *, deadline_s: float | None = None) -> int:
-        """Finalize a held upgrade, which then cannot be rolled back, and return the command version. Safe to repeat.
+        """Finish an upgrade that RAFTPAY_HOLD_UPGRADE has kept reversible, and return the new command version.
 
-        Raises Rejected if a member is down, or runs an older release.
+        The upgrade can then no longer be rolled back. The call is safe to repeat. Raises Rejected if a member is down,
+        or runs an older release.
         """
         return await self._ask(Operations.finish_upgrade, Request(), deadline_s=deadline_s)
 
     async def opening(self, *, deadline_s: float | None = None) -> Opening:
-        """Return a preview of what `open_books` would do: which holds expire, and which cluster is closed."""
+        """Preview `open_books`: return the holds that it would expire, and the cluster that it would close."""
         return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)
 
     async def open_books(self, *, replaces: int | None = None, deadline_s: float | None = None) -> None:
@@ -131,13 +136,15 @@ class AdminMethods(ClientCore):
 
         Give this client only the standby's addresses.
 
-        admits: if True, gateways accept writes right after the promotion, before anybody has reconciled.
+        admits: if True, gateways accept writes right after the promotion, before lost payments have been reconciled.
         """
         await self._ask(Operations.arm_standby, rows.ArmStandby(silence_s, admits), deadline_s=deadline_s)
 
     async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
-        """Replay lost events for `raftpay reconcile --apply`. Returns the ledger time, and a result number per
-        event."""
+        """Apply events again that a recovery has lost. `raftpay reconcile --apply` uses this.
+
+        Returns the ledger's time, and a result number for each event.
+        """
         return await self._ask(Operations.replay, ReplayRequest([*steps], planned_at))
 
     async def admit_writes(self, *, deadline_s: float | None = None) -> None:
@@ -193,10 +200,11 @@ class AdminMethods(ClientCore):
         """Grant a role to a person or program, and return its token. The cluster stores only the token's hash.
 
         accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: "" is refused.
-        without: rights to withhold from such a payer: "capture" (to post or void holds in its favour), "metadata" (to
-            change that of its accounts). From any payer: "backdate" (to send value dates and imports).
-        extra: a right to add: "force" to a payer for all accounts (to send FORCED transfers), or "relay" to a reader
-            (to keep a relay's positions in the cluster).
+        without: rights to withhold from a payer. Any payer can lose "backdate" (sending value dates and imports). A
+            payer that is limited by `accounts` can also lose "capture" (posting or voiding holds in its favour) and
+            "metadata" (changing the metadata of its accounts).
+        extra: a right to add. "force" lets a payer for all accounts send FORCED transfers. "relay" lets a reader store
+            a relay's positions in the cluster.
         token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.
         expires: when the token stops working, by the ledger's clock and on open connections too. It needs a zone.
 

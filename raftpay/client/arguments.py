@@ -42,7 +42,7 @@ _TIED: Final = int(TransferFlag.LINKED | TransferFlag.IMPORTED)
 _UNENCODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _flags_of: Final = attrgetter("flags")
 _PLACE: Final = re.compile(r" - at `\$(?P<path>[^`]*)`$")
-# Matches the part of a msgspec error that names the type found. We replace it by the name of the Python type.
+# Matches the ", got `TYPE`" in a msgspec error. It is cut out, because our message names the Python type instead.
 _FOUND: Final = re.compile(r", got `[^`]*`")
 
 
@@ -58,7 +58,7 @@ class EventKind(Generic[Event, ResultKind]):
     results: ResultTable[ResultKind]
     # The value of the IMPORTED flag for this kind of event, or 0 if it has none.
     imported: int
-    # A longer list of events is split into several requests. Only simulations and tests lower this limit.
+    # The most events in one request; a longer list is split. Only simulations and tests lower this limit.
     part_events: int = BATCH_EVENTS_MAX
 
 
@@ -97,7 +97,7 @@ class EventBatch(Struct, frozen=True, gc=False):
     count: int
     # Whether these events must not share a request with the events of other calls.
     is_alone: bool
-    # The extra ledger rows that the events may create, which also count towards a request's limit.
+    # How many extra ledger rows the events may create. Like events, these count towards BATCH_EVENTS_MAX.
     more: int = 0
 
     def ids(self) -> list[str]:
@@ -136,9 +136,9 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
 def _encode_some(
     kind: EventKind[Event, Any], events: Sequence[Event], first: int, *, is_part: bool = False
 ) -> list[EventBatch]:
-    """Encode at most BATCH_EVENTS_MAX events, splitting them in halves until each batch fits into a request.
+    """Encode at most BATCH_EVENTS_MAX events, and halve the list until each batch fits into a request.
 
-    `first` is the position of the first event in the caller's list. `is_part` says that the list has further events.
+    `first` is the position of the first event in the caller's list. `is_part` is true if that list has more events.
     """
     if not events:
         return []
@@ -184,18 +184,18 @@ def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -
 
 
 def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool, int]:
-    """Validate and encode accounts or transfers, and return the body, `is_tied`, `is_alone` and `more` of their batch.
+    """Validate and encode accounts or transfers. Return the tuple (body, is_tied, is_alone, more); see EventBatch.
 
-    Events are tied, and must stay in one request, if any is linked or imported. They need a request to themselves if
-    they are imports, which cannot be mixed with other events, or end in an open chain, which would capture the next
-    caller's events.
+    `is_tied` means that the events must stay in one request, because one of them is linked or imported. `is_alone` is
+    true for imports, which cannot be mixed with other events. It is also true if the last event is LINKED, because its
+    chain would then extend into the next caller's events.
     """
     try:
         if kind.struct is Transfer and (packed := command_codec.pack_transfers(events)):
             body, all_flags, last_flags = packed
         else:
-            # A Struct does not validate its values when built, so decode the encoded events with the server's own
-            # types. That costs 0.6 us per event.
+            # A Struct does not check its values when it is built. To check them, encode the events and decode them
+            # again, as the server will. That costs 0.6 us per event.
             encoded = command_codec.encode_events(events)
             body, decoded = encoded[header_length(len(events)) :], kind.decoder.decode(encoded)
             all_flags, last_flags = reduce(or_, map(_flags_of, decoded)), decoded[-1].flags
@@ -224,7 +224,7 @@ def check_value(value: object, expected: Any, where: str) -> None:
         check_fields(value, f"{where}.")
         return
     if isinstance(value, list | tuple):
-        # Check nested Structs ourselves: they are encoded as arrays, so msgspec's errors would name fields by number.
+        # Check nested Structs first, so that an error names the field. msgspec would give only the field's position.
         for index, item in enumerate(value):
             if isinstance(item, Struct):
                 check_fields(item, f"{where}[{index}].")
@@ -247,7 +247,7 @@ def check_value(value: object, expected: Any, where: str) -> None:
 
 
 def _check_pairs(pairs: dict[object, object], expected: Any, where: str) -> None:
-    """Raise Rejected for the first pair of metadata that has a wrong type, because msgspec's error names no key."""
+    """Raise Rejected for the first metadata key or value of a wrong type. msgspec's error would not name the key."""
     for key, value in pairs.items():
         try:
             msgspec.msgpack.decode(_ENCODER.encode({key: value}), type=expected)
@@ -255,7 +255,7 @@ def _check_pairs(pairs: dict[object, object], expected: Any, where: str) -> None
             wrong = f"{type(value).__name__} as the value of {key!r}" if isinstance(key, str) else f"the key {key!r}"
             raise invalid(where, f"found {wrong}, expected a string: use str()") from error
         except _UNENCODABLE:
-            return  # The check of the whole value reports this.
+            return  # The caller, `check_value`, reports a value that cannot be encoded.
 
 
 def _advice(value: object, where: str) -> str:
@@ -265,7 +265,7 @@ def _advice(value: object, where: str) -> str:
 
 
 def _warn_of_account_flags(transfers: Sequence[Transfer]) -> None:
-    """Warn if a transfer has an AccountFlag, whose bit means something else there, such as a hold without expiry."""
+    """Warn if a transfer was given an AccountFlag, because the ledger would read its bit as some TransferFlag."""
     if AccountFlag in map(type, map(_flags_of, transfers)):
         warnings.warn("a Transfer has an AccountFlag, which means something else there: use TransferFlag", stacklevel=2)
 
@@ -287,7 +287,7 @@ def encode_params(operation: Operation[RequestType, Any], request: RequestType) 
     except (ValueError, TypeError, OverflowError, RecursionError):
         check_fields(request)
         raise
-    # A node closes the connection on an oversized message, which would leave the outcome unknown.
+    # Refuse an oversized request here. A node would close the connection, and the outcome would then be unknown.
     if len(encoded) > EVENTS_BYTES_MAX:
         raise Rejected(
             f"{operation.name}: the request has {len(encoded)} bytes, at most {EVENTS_BYTES_MAX} fit into a message",
@@ -317,7 +317,7 @@ def join_events(bodies: Sequence[bytes], count: int) -> bytes:
 
 def check_deadline(deadline_s: float) -> float:
     """Return `deadline_s` if it is a valid number of seconds, or else raise Rejected."""
-    if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:  # The comparison also rejects NaN.
+    if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:
         raise invalid("deadline_s", f"found {deadline_s!r}, expected seconds, above 0 and at most {DEADLINE_S_MAX:g}")
     return deadline_s
 

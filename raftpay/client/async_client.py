@@ -19,7 +19,7 @@ class AsyncClient(AdminMethods, ReadMethods, ReportMethods, WriteMethods):
     travel in shared requests, so many tasks with one transfer each cost little more than one task with many. In a
     forked child, or once its loop is closed, it connects again on the loop that calls it.
 
-    addresses: "host:port" of the nodes' client ports. List all nodes, and those of a standby to follow a switch.
+    addresses: "host:port" of the nodes' client ports. List all nodes, including those of any standby.
     deadline_s: how long a call may take, retries included, unless the call sets its own deadline.
     silence_s_max: if a node sends nothing for this long while a reply is due, the client tries another one.
     certificate: `client-NAME.crt` from `raftpay cert client NAME`, with its key and `nodes-ca.crt` beside it; None for
@@ -38,5 +38,5 @@ class AsyncClient(AdminMethods, ReadMethods, ReportMethods, WriteMethods):
 
     A refused event raises nothing: check its Outcome. Calls raise NotCommitted (no attempt of this client took effect),
     OutcomeUnknown (it may have taken effect: send it again with the same ids) or Rejected (the request is invalid).
-    These cover all attempts of this client with the same ids, but not those of other clients: see `sent_before`.
+    These errors take account of this client's earlier calls with the same ids. For other clients', see `sent_before`.
     """

@@ -14,11 +14,13 @@ from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
 from raftpay.client.routing import Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
-# Builds the parameters anew for each attempt, because a shared request drops the events of callers that gave up.
+# A function that builds a request's parameters for one attempt. They can differ between attempts, because a batched
+# request leaves out the events of callers that have given up.
 MakeParams = Callable[[], Params]
 # Identifies a sent request by its connection and its message id.
 Sent = tuple[Connection, int]
-# Any cluster answers these methods, even one without the live ledger, so the client must look for the live one.
+# Even a standby or a replaced cluster answers these methods. So before it sends one, the client checks that the node
+# belongs to the cluster with the live ledger.
 _OF_ANY_CLUSTER: Final = (
     "status",
     "members",
@@ -28,7 +30,7 @@ _OF_ANY_CLUSTER: Final = (
     "hand_over",
     "finish_upgrade",
 )
-# These methods are meant for a cluster that does not have the live ledger yet, so it is never skipped.
+# These methods are meant for a restored or standby cluster, so the client does not redirect them to the live ledger.
 _OPENING: Final = ("opening", "open_books", "take_over")
 
 
@@ -100,7 +102,7 @@ async def _is_found_within(router: Router, seconds: float) -> bool:
 
 
 def next_step(retry_state: RetryState, reply: ReplyOrError) -> RpcResponse | Decision:
-    """Record how an attempt ended, and return the response if it succeeded, or else whether to retry or give up."""
+    """Record how an attempt ended. Return the response after a success, and Retry or GiveUp after a failure."""
     if isinstance(reply, ConnectionError):
         return retry_state.lost(str(reply))
     if reply.error is not None:

@@ -1,15 +1,14 @@
-"""Batches the events or lookups of concurrent calls: calls that queue while requests are in flight share the next one.
+"""Combines the events or lookups of concurrent client calls into shared requests.
 
-There is one batcher for each kind of event, and one for each kind of lookup and `read` mode.
-1. A call's events stay together, and so do its linked chains. A call travels alone if it would affect other calls,
-   because it has an open chain or IMPORTED events.
+Calls queue while earlier requests are in flight, and then share the next request. There is one batcher for each kind of
+event, and one for each kind of lookup and `read` mode.
+1. A call's events stay together. A call gets its own request if it could affect other calls, because it has IMPORTED
+   events or its last event is LINKED.
 2. Each call has its own deadline. A shared request is retried as long as one of its calls is waiting.
-3. If a node rejects a shared request, its calls are sent again one by one, so that none is refused for another's
-   events.
-4. A part of a long list may be pipelined behind the previous part. It names that part's request, and the node keeps
-   their order. If it fails, it is sent again only after the previous part has its results.
-5. Lookups stay linearizable: the calls of a request are fixed before its first attempt, so each call is answered from a
-   request that was sent after the call began.
+3. If a node rejects a shared request, its calls are resent one by one, so that only the invalid call fails.
+4. A long list is sent in parts, and a part can be sent before the previous one is answered (pipelined). The node keeps
+   their order. A pipelined part that fails is retried only after the previous part has its results.
+5. No call joins a request that was already sent. So a lookup sees all earlier writes, and stays linearizable.
 """
 
 import asyncio
@@ -60,7 +59,7 @@ class BatchedCall(Struct, eq=False):
     """One call in a batcher, whose caller is waiting for the results of its events."""
 
     batch: EventBatch
-    # Whether the call needs its own request, because of its flags or because a shared request was rejected.
+    # Whether the call needs its own request, because of its events' flags or because its shared request was rejected.
     is_alone: bool
     deadline_s: float
     # When the call's deadline expires, on the event loop's clock.
@@ -77,22 +76,23 @@ class BatchedCall(Struct, eq=False):
 class SharedRequest(Struct, eq=False):
     """One request that carries the events of one or more calls, with its retry state."""
 
-    # The calls in the latest attempt, which the reply will match. A retry drops calls whose callers gave up.
+    # The calls whose events are in the latest attempt, in order. A retry leaves out calls whose callers gave up.
     calls: list[BatchedCall]
     retry_state: RetryState
     # The number of calls whose callers are still waiting.
     waiting_count: int
     event_count: int = 0
-    # The task that retries the request. It is None if one attempt on an open connection is enough.
+    # The task that connects and retries. None while the first attempt, sent on an open connection, has not failed.
     task: asyncio.Task[None] | None = None
-    # The first attempt, if it could be sent at once on an open connection.
+    # The connection and message id of the first attempt, or None if no connection was open to send it at once.
     sent: Sent | None = None
-    # Set only for a pipelined request. It resolves once the previous request has its results.
+    # A pipelined request is retried only after this future resolves, when the previous request has its results. None
+    # for all other requests.
     turn: asyncio.Future[None] | None = None
     _ids: frozenset[str] | None = None
 
     def joined(self) -> bytes:
-        """Return the encoded events for the next attempt. Raises ClientError to stop retries if all callers gave up."""
+        """Return the events of all calls that still wait, as one msgpack array. Raises ClientError if none waits."""
         if len(self.calls) == 1 and (call := self.calls[0]).batch.count == 1 and not call.done.done():
             self.event_count = 1
             return _ARRAY_OF_ONE + call.batch.body
@@ -103,7 +103,8 @@ class SharedRequest(Struct, eq=False):
                 bodies.append(call.batch.body)
         if len(bodies) < len(self.calls):
             if self.retry_state.may_have_happened:
-                self.ids()  # Cache the ids now, so that they include those of the calls about to be dropped.
+                # `ids` caches its result. Call it now, so that it includes the calls that are dropped below.
+                self.ids()
             if not bodies:
                 raise self.retry_state.closed()
             self.calls = self.waited_for()
@@ -121,10 +122,7 @@ class SharedRequest(Struct, eq=False):
 
 
 def take_together(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[BatchedCall]:
-    """Pop as many calls from the front of the queue as may share one request, dropping calls that nobody awaits.
-
-    The result is empty only if no awaited call is queued.
-    """
+    """Pop as many calls from the front of the queue as fit into one request. Calls that gave up are discarded."""
     taken: list[BatchedCall] = []
     count = size_bytes = 0
     while queue:
@@ -152,7 +150,7 @@ class Batcher(ABC, Generic[ResultsT]):
     _requests_max = REQUESTS_IN_FLIGHT_MAX
     _size_bytes_max = EVENTS_BYTES_MAX
     _wants_leader, _is_local = True, False
-    # The advice in the error for a call that was never sent.
+    # The advice that ends the error message of a call that was never sent.
     _advice = SEND_AGAIN
 
     def __init__(
@@ -170,14 +168,15 @@ class Batcher(ABC, Generic[ResultsT]):
         self._queue: deque[BatchedCall] = deque()
         # The number of events in queued calls whose callers are still waiting.
         self._waiting_events = 0
-        # A dict, not a set, keeps the requests in the order of sending, so that simulations are deterministic.
+        # The unfinished requests. This is a dict because it is ordered: a set would make simulations nondeterministic.
         self._in_flight: dict[SharedRequest, None] = {}
-        # All unfinished calls. One timer serves their deadlines, and fires no later than the earliest of them.
+        # All unfinished calls, queued or sent. A single timer, `_timer`, enforces all their deadlines.
         self._calls: dict[BatchedCall, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_s = inf
         self._is_flush_due = False
-        # True if the last request had one call and nothing was queued. The next call is then sent without waiting.
+        # True if the last request had only one call and nothing was queued. The next call is then sent at once, instead
+        # of waiting for other calls to join it.
         self._has_single_caller = False
 
     @abstractmethod
@@ -186,7 +185,7 @@ class Batcher(ABC, Generic[ResultsT]):
 
     @abstractmethod
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[ResultsT]:
-        """Decode the response for `count` events, and return the results for each span. Raises ProtocolError."""
+        """Decode the response to `count` events, and split it into each call's results. Raises ProtocolError."""
 
     def send(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
         """Start a call, which the caller must end with `finish` or `drop`. Raises NotCommitted if the queue is full."""
@@ -206,9 +205,10 @@ class Batcher(ABC, Generic[ResultsT]):
         return call
 
     def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
-        """Pipeline a call so that it takes effect only after the call `before`. `finish` it only if `before` succeeds.
+        """Send a call without waiting for the results of the call `before`. It takes effect only after `before`.
 
-        Returns None and sends nothing, unless `before` is on its first attempt and is the batcher's only work.
+        This works only while `before` is on its first attempt and the batcher has no other work. Otherwise nothing is
+        sent, and None is returned. Pass the new call to `finish` if `before` succeeds, and to `drop` if it fails.
         """
         last = before.shared
         if last is None or last.sent is None or last.task is not None or self._queue or list(self._in_flight) != [last]:
@@ -231,9 +231,9 @@ class Batcher(ABC, Generic[ResultsT]):
             raise
         finally:
             del self._calls[call]
-            # Break the reference cycle, which would keep the events alive until the next collection.
+            # The call and its request refer to each other. Break that cycle, so that the events are freed at once.
             call.shared = None
-            # The call holds the exception, whose traceback holds this frame. Deleting the call breaks that cycle.
+            # Break another reference cycle: call -> exception -> traceback -> this frame -> call.
             del call
 
     def drop(self, call: BatchedCall) -> None:
@@ -259,7 +259,7 @@ class Batcher(ABC, Generic[ResultsT]):
         return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
 
     def mark_all_in_doubt(self) -> None:
-        """Mark all unfinished calls as in doubt, because after a fork or a closed loop their results never arrive."""
+        """Record the ids of all unfinished calls in `in_doubt`, after a fork or after the event loop was closed."""
         for call in list(self._calls):
             self._in_doubt.add(call.batch.ids())
 
@@ -275,8 +275,7 @@ class Batcher(ABC, Generic[ResultsT]):
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _flush_soon(self) -> None:
-        """Schedule a flush for after the callbacks that are ready now, so that tasks that woke together share a
-        request."""
+        """Send the queued calls in the next loop iteration, so that tasks that woke together share one request."""
         if len(self._in_flight) < self._requests_max:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
@@ -309,8 +308,7 @@ class Batcher(ABC, Generic[ResultsT]):
             shared.task = self._loop.create_task(self._carry(shared, None))
 
     def _first_attempt_ended(self, shared: SharedRequest, reply: ReplyOrError) -> None:
-        """Handle the reply to a first attempt. Success, the common case, needs no task; a failure starts a
-        retry task."""
+        """Hand out the results if a request's first attempt succeeded, or else start a task that retries it."""
         if shared not in self._in_flight:
             return
         if isinstance(reply, RpcResponse) and reply.error is None:
@@ -343,7 +341,7 @@ class Batcher(ABC, Generic[ResultsT]):
     def _fail(self, shared: SharedRequest, error: ClientError) -> None:
         """Fail all calls of a request. Each gets its own copy of the error, because a traceback belongs to one task."""
         if shared.retry_state.may_have_happened:
-            # Record the ids first, because another call with one of these ids may run before these callers wake up.
+            # Record the ids as in doubt now. Another call may send one of them before these callers wake up.
             self._in_doubt.add(shared.ids())
         for call in shared.calls:
             call.fail(copy(error))
@@ -351,7 +349,7 @@ class Batcher(ABC, Generic[ResultsT]):
     def _split(self, shared: SharedRequest) -> None:
         """Requeue the calls of a rejected shared request to be sent one by one, so that only the invalid call fails."""
         if shared.retry_state.may_have_happened:
-            # An earlier attempt got no answer. Record the ids, because the new requests will not know of that attempt.
+            # An earlier attempt may have taken effect. The new requests will not know that, so record its ids here.
             self._in_doubt.add(shared.ids())
         for call in reversed(shared.waited_for()):
             call.is_alone = True
@@ -407,9 +405,9 @@ class Batcher(ABC, Generic[ResultsT]):
         )
 
     def _leave(self, call: BatchedCall) -> None:
-        """Clean up after a caller that gave up without results. A queued call is removed when it reaches the front."""
+        """Clean up after a call that failed or was cancelled. If it is queued, `take_together` discards it later."""
         if call.done.done() and not call.done.cancelled():
-            # Retrieve any exception, or asyncio would log it: a caller can be cancelled just as its deadline expires.
+            # A caller that is cancelled just as its call fails never reads the exception. Read it, or asyncio logs it.
             call.done.exception()
         shared = call.shared
         if shared is None:
@@ -443,10 +441,9 @@ class EventBatcher(Batcher[CallResults]):
 
 
 class LingerBatcher(EventBatcher):
-    """A batcher that briefly delays calls to form larger batches, for a gateway, whose calls arrive one at a time.
+    """A batcher that briefly delays calls to form larger batches. It suits a gateway, whose calls arrive one by one.
 
-    While a request is in flight, new calls wait for its reply, but at most LINGER_S, so a slow link adds little
-    latency.
+    While a request is in flight, new calls wait for its reply. They wait at most LINGER_S, even if the link is slow.
     """
 
     _linger_timer: asyncio.TimerHandle | None = None
@@ -464,8 +461,8 @@ class LingerBatcher(EventBatcher):
         super()._flush()
 
 
-# The most bytes of ids in a shared lookup, about 100 UUIDs. This fits the lowest message_bytes_max that a node can
-# have, and more would gain little. A larger lookup travels alone.
+# The most bytes of ids in a shared lookup, about 100 UUIDs. Every node accepts a message of 4096 bytes, however it is
+# configured, and larger batches would gain little. A lookup with more ids gets its own request.
 SHARED_BYTES_MAX: Final = 4096 - ENVELOPE_BYTES_MAX
 # A client keeps at most this many lookup batchers. Each value of `read` needs its own, and a program may use many.
 LOOKUP_BATCHERS_MAX: Final = 16
@@ -474,8 +471,7 @@ LOOKUP_BATCHERS_MAX: Final = 16
 class LookupBatcher(Batcher[list[Any]]):
     """Batches concurrent lookups by id that have the same operation and the same `read` mode."""
 
-    # Allow more requests in flight than for writes: lookups go to several nodes, and a silent one must not block them
-    # all.
+    # Lookups go to several nodes. The limit on requests in flight is high, so that one silent node does not use it up.
     _requests_max = 8
     _size_bytes_max = SHARED_BYTES_MAX
     _advice = ASK_AGAIN

@@ -28,8 +28,8 @@ from raftpay.wire.rpc import decode_value
 
 PAGE_EVENTS: Final = 1000
 WAIT_S_MAX: Final = 2.0
-# A reader at the end of the stream pauses before it polls again, so that a busy ledger returns pages instead of single
-# events. The longer pause applies if the reader's token could see none of the last page's events.
+# A reader that has reached the end of the stream waits PAUSE_S before it polls again, so that events collect into
+# larger pages. It waits EMPTY_PAUSE_S instead if all the new events were hidden from its token.
 PAUSE_S: Final = 0.02
 EMPTY_PAUSE_S: Final = 0.1
 # How long each long poll lasts while an iterator follows the stream.
@@ -37,13 +37,16 @@ _FOLLOW_S: Final = 60.0
 
 
 def check_wait(wait_s: float) -> float:
-    if type(wait_s) not in (int, float) or not 0 <= wait_s <= DEADLINE_S_MAX:  # The comparison also rejects NaN.
+    if type(wait_s) not in (int, float) or not 0 <= wait_s <= DEADLINE_S_MAX:
         raise invalid("wait_s", f"found {wait_s!r}, expected seconds, 0 to {DEADLINE_S_MAX:g}")
     return wait_s
 
 
 def without_internal(changes: Iterable[Change]) -> list[Change]:
-    """Filter out raftpay's internal events. If one of them ended a linked chain, the last event kept now ends it."""
+    """Return the changes without raftpay's own bookkeeping events (`Change.is_internal`).
+
+    If a dropped event was the last of a linked chain, the kept event before it becomes the end of that chain.
+    """
     kept: list[Change] = []
     for change in changes:
         if not change.is_internal:
@@ -80,7 +83,7 @@ class ChangeStreamReader:
     def __init__(self, connections: ConnectionPool, router: Router, discovery: NodeDiscovery) -> None:
         self._connections, self._router, self._discovery = connections, router, discovery
         self._loop = asyncio.get_running_loop()
-        # The node that answered last. We stay with it, because another node may lag behind it.
+        # The address of the node that answered last. The reader keeps asking it, because other nodes may be behind it.
         self._source = ""
         # The last cursor that was at the end of the stream, and the earliest time to poll it again.
         self._end = "", 0.0
@@ -99,7 +102,7 @@ class ChangeStreamReader:
         end_s = self._loop.time() + check_wait(wait_s)
         while True:
             left_s = end_s - self._loop.time()
-            # Never share a poll for "end", because that cursor means the moment of this particular call.
+            # Only `_wait` shares a poll with other callers. The cursor "end" means "now", so it cannot be shared.
             if left_s > 0 and request.after != "end":
                 page = await self._wait(replace(request, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
             else:
@@ -114,7 +117,7 @@ class ChangeStreamReader:
     async def _wait(
         self, request: PackedChangesRequest, deadline_s: float, address: str | None
     ) -> ChangePage | ClientError:
-        # Share only polls with about the same wait, so that no caller waits much longer than it asked.
+        # Polls with the same key share a request. The key includes the wait, so that nobody waits much too long.
         key = replace(request, wait_s=round(request.wait_s, 1)), deadline_s, address
         task = self._waiting.get(key)
         if task is None or task.done():
@@ -138,7 +141,7 @@ class ChangeStreamReader:
             """Build the request for the next attempt, which waits only for the time that remains."""
             retry_state.wait_s = max(0.0, min(request.wait_s, end_s - self._loop.time()))
             if retry_state.chosen_method == retry_state.method:
-                # An older release does not support `rewinds`: there, a restore with loss invalidates all cursors.
+                # This node's release lacks `rewinds`, so omit it. There, a loss of data invalidates all cursors.
                 return ChangesRequest(request.after, request.limit, retry_state.wait_s, read=request.read)
             return replace(request, wait_s=retry_state.wait_s)
 

@@ -1,8 +1,8 @@
 """The client's connection to one node, and its pool of connections. Retries are decided elsewhere (retries.py).
 
-Responses are matched by message id, so they may arrive in any order. A connection that receives nothing for
-`silence_s_max` while responses are due counts as lost, because a stopped process keeps its sockets open for ever. The
-silence is reported earlier, so that leader_probe.py can ask the other nodes about it.
+Responses are matched to requests by message id, so they may arrive in any order. A stopped process keeps its sockets
+open for ever, so a connection counts as lost if nothing arrives for `silence_s_max` while a response is due. After a
+shorter silence, leader_probe.py already asks the other nodes whether there is a new leader.
 
 Each connection begins with a greeting, a handshake in which the node says which ledger it serves (see live_ledger.py).
 """
@@ -22,12 +22,12 @@ from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
 
 CONNECT_TIMEOUT_S: Final = 1.0
-# The size limit of a response. It allows for the events of the longest chain, each with the most metadata.
+# The size limit of a response. It fits the longest linked chain, even if every event has the largest metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
 # How often a client with several addresses asks the nodes for new members, and whether a standby has taken over.
 GREET_EVERY_S: Final = 5.0
-# How long a search for the live ledger waits for other clusters to answer, and how long its result is then reused.
+# How long a search for the live ledger waits for nodes to answer. Its result is then reused for the same time.
 SEARCH_S: Final = 0.75
 
 # The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
@@ -65,9 +65,9 @@ class Connection(asyncio.Protocol):
         # The callbacks of unanswered requests, by message id. Even if its caller gave up, a request stays here until
         # its response arrives or the connection closes.
         self._unanswered: dict[int, OnReply] = {}
-        # The long polls that the node may still delay on purpose, each with a timer after which its response is due.
+        # The long polls whose wait is not over, by message id. The node's silence counts only after their timers fire.
         self._held: dict[int, asyncio.TimerHandle] = {}
-        # The loop time at which bytes last arrived, or at which the oldest pending response became due.
+        # The loop time at which the node's current silence began: when it last sent bytes, or a response became due.
         self._heard_at = 0.0
         self._watchdog: asyncio.TimerHandle | None = None
         # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
@@ -82,8 +82,8 @@ class Connection(asyncio.Protocol):
     ) -> int:
         """Send a request and return its message id. `on_reply` is later called with the response or the error.
 
-        For a long poll, the response is due only after `wait_s`. With `coalesces`, the request is written at the end of
-        this loop iteration, in one write with other such requests. Raises ConnectionError if nothing was sent.
+        `wait_s` is how long the node may delay the response to a long poll. With `coalesces`, the requests of one loop
+        iteration are written to the socket together. Raises ConnectionError if nothing was sent.
         """
         if not self.is_open:
             raise ConnectionError("the connection is closed")
@@ -133,25 +133,23 @@ class Connection(asyncio.Protocol):
         return future
 
     def tell(self, operation: Operation[RequestType, Any], request: RequestType) -> None:
-        """Send a request ahead of all later ones, and ignore its reply. Close the connection if it cannot be sent."""
+        """Send a request and ignore its reply. If it cannot be sent, close the connection, so nothing overtakes it."""
         try:
             self.request(operation.name, request, lambda _: None)
         except ConnectionError as error:
             self.abort(str(error))
 
     async def log_in(self, token: str) -> None:
-        """Authenticate this connection with a token. Raises the same errors as `_begin`."""
+        """Authenticate this connection with a token. Raises TokenRefusedError, ConnectionError or ProtocolError."""
         await self._begin(Operations.log_in, Token(token))
 
     async def greet(self, lineage: int | None) -> Welcome:
-        """Send the ledger lineage that the client knows, and return the node's handshake reply. Raises like
-        `_begin`."""
+        """Tell the node which ledger the client knows (`lineage`), and return which ledger the node serves."""
         self.epoch = await self._begin(Operations.greet, Greeting(lineage))
         return self.epoch
 
     async def _begin(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
-        """Send a handshake request and return its reply. If it fails, close the connection, which is useless without
-        it.
+        """Send a login or handshake request, and return its reply. Any failure closes the connection.
 
         Raises TokenRefusedError if the node refuses the client's token, and ConnectionError or ProtocolError otherwise.
         """
@@ -245,25 +243,23 @@ class ConnectionPool:
         known: KnownLedger,
         given: Sequence[str],
     ) -> None:
-        """`secure` returns the TLS settings for a new connection (None without TLS). `given` are the user's
-        addresses."""
+        """`secure` returns the TLS settings for a new connection, or is None. `given` has the user's addresses."""
         self._timeouts, self._secure, self._given = timeouts, secure, given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
-        # Which ledger the client works with. Until its lineage is known, every request is preceded by a handshake.
+        # What the client knows about its ledger. Until it has met an open ledger, each request needs a new handshake.
         self.known: Final = known
         self.is_closed = False
         # Called after each handshake, so that the router can follow changes of membership.
         self.on_greeting: Callable[[], None] = lambda: None
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        # The handshakes that the current search for the live ledger awaits. `_search_end_s` is when it gives up.
+        # The handshakes that the current search for the live ledger has sent, and the loop time at which it gives up.
         self._search: list[asyncio.Future[Any]] = []
         self._search_end_s = float("-inf")
 
     def ready(self, address: str) -> Connection | None:
-        """Return the connection to this address if it can be used at once, without dialling or a check, or else
-        None."""
+        """Return the connection to this address, or None if it must first be opened or its ledger must be checked."""
         connection = self._greeted(address)
         return None if connection is None or self._is_suspect(connection.epoch) else connection
 
@@ -279,7 +275,7 @@ class ConnectionPool:
         if connection is not None:
             return connection
         task = self._begin_dial(address)
-        # Many requests may wait for the same dial. Unlike `await`, asyncio.wait does not cancel it if one is cancelled.
+        # Several requests may wait for this task. With a plain `await`, cancelling one of them would cancel the task.
         await asyncio.wait({task})
         if task.cancelled():
             raise ConnectionError("the client was closed")
@@ -290,10 +286,10 @@ class ConnectionPool:
         return dialled
 
     async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
-        """Return why a request should skip this node for one of another cluster, or "" if it should not.
+        """Return why a request should go to another cluster instead of this node, or "" if this node is fine.
 
-        `any_would_answer` means that even a standby or a closed cluster would answer the request instead of refusing
-        it.
+        Pass `any_would_answer` for a request that a standby or a closed cluster would answer rather than refuse. The
+        node is then checked even if it does not seem stale.
         """
         clusters, node = self.known.clusters, connection.epoch
         if clusters.is_replaced(node) or not (self._is_suspect(node) or (any_would_answer and self._has_others(node))):
@@ -332,7 +328,7 @@ class ConnectionPool:
             await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
     def _greet_periodically(self, turn: int) -> None:
-        """Repeat the handshake with the connected nodes, and with one address outside their clusters, taken in turn."""
+        """Repeat the handshake with all connected nodes, and with one node of another cluster, chosen in turn."""
         self._timer = self._loop.call_later(GREET_EVERY_S, self._greet_periodically, turn + 1)
         connected = [address for address, connection in self._open.items() if connection.is_open]
         covered = {*connected, *(member for node in self._greetings() for member in node.members)}
@@ -341,10 +337,9 @@ class ConnectionPool:
             self._greet_again(address)
 
     def _greet_again(self, address: str) -> asyncio.Future[Any]:
-        """Repeat the handshake with a node, dialling it if necessary, and return a future for its completion.
+        """Repeat the handshake with a node, connecting first if necessary. Return a future for its completion.
 
-        On an open connection it has no timeout, because a timeout would close a connection that may have payments in
-        flight.
+        A handshake on an open connection has no timeout: closing that connection could interrupt payments in flight.
         """
         connection = self._open.get(address)
         if not self.is_closed and (connection is None or not connection.is_open):
@@ -365,7 +360,10 @@ class ConnectionPool:
         return done
 
     async def try_adopt_copy(self, connection: Connection) -> bool:
-        """Accept this node's test copy as the client's ledger if all given addresses belong to it. Raises OSError."""
+        """Return whether the client may use the test copy that this node serves. Raises OSError.
+
+        The client adopts a test copy as its ledger only if all the addresses that the user gave belong to that copy.
+        """
         copy = connection.epoch.lineage
         if self.known.lineage is None:
             greetings = await self._greet_all()
@@ -376,7 +374,7 @@ class ConnectionPool:
                 self.known.copy = copy
         if self.known.is_foreign_copy(connection.epoch):
             return False
-        # Repeat the handshake, so that the client now adopts the copy's lineage.
+        # `connect` repeats the handshake, in which the client records the test copy as its ledger.
         await self.connect(connection.address)
         return True
 
@@ -387,14 +385,13 @@ class ConnectionPool:
         return {address: connection.epoch for address, connection in self._open.items() if connection.is_open}
 
     async def _members(self, connection: Connection) -> set[str]:
-        """Return the client addresses of this node's cluster, which show where unreachable addresses belong."""
+        """Return the client addresses of all members of this node's cluster, or an empty set if they are unknown."""
         reply = await connection.ask(Operations.members.name, Request())
         if isinstance(reply, RpcResponse) and reply.error is None:
             with contextlib.suppress(ProtocolError):
                 listed = decode_value(Operations.members.reply_decoder, reply.result)
                 addresses = {member.client for member in listed.members}
-                # Trust the list only if it includes this node. Otherwise it may be the original cluster's, from a
-                # copied file.
+                # A list without this node's address may be the original cluster's, from a copied cluster file.
                 if connection.address in addresses:
                     return addresses
         return set()
@@ -429,8 +426,7 @@ class ConnectionPool:
         return await dial(lambda: Connection(address, self._timeouts), address, tls=tls)
 
     async def _greet(self, connection: Connection) -> None:
-        """Do the handshake. Every node must know the client's lineage, even a standby, because it may take over
-        later."""
+        """Do the handshake, and tell the node the client's lineage. A standby needs it too, since it may take over."""
         announced = self.known.lineage
         epoch = await connection.greet(announced)
         self._meet(connection)

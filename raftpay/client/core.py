@@ -78,7 +78,8 @@ class How(Aim, total=False):
     read: Read
 
 
-# Probe for a new leader after this much silence. A follower takes about as long to notice that its leader is gone.
+# If a node is silent for this long, the client asks the others whether there is a new leader. A follower takes about as
+# long to notice that its leader is gone.
 SUSPICION_S: Final = 0.4
 QUERIES_IN_FLIGHT_MAX: Final = 64
 
@@ -86,8 +87,7 @@ QUERIES_IN_FLIGHT_MAX: Final = 64
 class ClientSession:
     """A client's connections and batchers on one event loop in one process. After a fork the client makes a new one.
 
-    The loop keeps the session alive, so the session must not refer to the client, or a dropped client would never be
-    collected.
+    The session must not refer to the client. The loop keeps the session alive, so the client could never be collected.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class ClientSession:
         # The lookup batchers, by method name and `read` mode.
         self.lookups: Final[dict[tuple[str, Read], LookupBatcher]] = {}
         self.query_slots: Final = asyncio.Semaphore(QUERIES_IN_FLIGHT_MAX)
-        # Refer to the session weakly: finalizers are global, and would keep the loop and all its objects alive.
+        # Close the session when the client is collected. A strong reference here would keep the whole loop alive.
         self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
         self.finalizer.atexit = False
 
@@ -160,8 +160,8 @@ SILENCE_S_MAX: Final = 3.0
 CLOSED: Final = "this client is closed: make a new one"
 
 
-def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:  # Any: the arguments of a client.
-    """Return the options with the addresses and the certificate that the command line would use."""
+def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:
+    """Return `options` plus the addresses and certificate from the cluster file that the `raftpay` command uses."""
     from raftpay.config import load  # noqa: PLC0415 - most programs need no TOML reader
 
     config = load(path_in_variable("RAFTPAY_CONFIG") or default_config_path("set RAFTPAY_CONFIG to a cluster file"))
@@ -173,7 +173,7 @@ def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:  # Any: the a
 class ClientCore:
     """The base class of AsyncClient, which holds its settings and session, and sends its requests."""
 
-    # This makes a session's connections. The in-memory client replaces it.
+    # The factory for a session's connection pool. InMemoryClient replaces it, so that no socket is opened.
     _make_pool: Callable[..., ConnectionPool] = ConnectionPool
 
     def __init__(
@@ -203,7 +203,7 @@ class ClientCore:
             self._secure()
         shared = self._open_session, self._deadline_s
         refusals = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
-        # These are not private, because the blocking Client uses them too.
+        # These three objects send accounts, transfers and transactions. The blocking Client uses them too.
         self.account_creation: Final = EventCreation(ACCOUNT_EVENTS, *shared)
         self.transfer_creation: Final = EventCreation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
         self.transaction_creation: Final = TransactionCreation(*shared)
@@ -217,11 +217,11 @@ class ClientCore:
         self._is_closed = False
 
     @classmethod
-    def from_env(cls, **options: Any) -> Self:  # Any: the other arguments of the constructor.
-        """Return a client of the cluster that the command line would use. Raises ConfigError if there is none.
+    def from_env(cls, **options: Any) -> Self:
+        """Return a client of the cluster that the `raftpay` command would use. Raises ConfigError if there is none.
 
-        The cluster file is $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml. With TLS, the client acts as
-        the certificate or token file in $RAFTPAY_CERTIFICATE, or else as the cluster file's own certificate.
+        The cluster file is $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml. With TLS, the client logs in
+        with the certificate or token file in $RAFTPAY_CERTIFICATE, or else with the cluster file's own certificate.
         """
         return cls(**arguments_from_env(options))
 
@@ -296,7 +296,8 @@ class ClientCore:
         batcher = session.lookups.get(key)
         if batcher is None and len(session.lookups) < LOOKUP_BATCHERS_MAX:
             batcher = session.lookups[key] = LookupBatcher(operation, session.connections, self._router, request.read)
-        # Some lookups cannot be batched. An empty one is sent alone because it tests whether there is a leader.
+        # Send the lookup unbatched if it is for one particular node, is too large, or has no batcher. An empty lookup
+        # is not batched either, because callers use it to test whether there is a leader.
         if batcher is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
             return await self._ask(operation, request, read=read, address=address, deadline_s=deadline_s)
         deadline_s = check_deadline(self._deadline(deadline_s))
@@ -316,7 +317,8 @@ class ClientCore:
     ) -> Reply:
         """Send one unbatched request with retries, and return its decoded reply.
 
-        `variant` is an alternative method for nodes that support it, with a decoder for the replies to both methods.
+        `variant` is a (method name, decoder) pair. That method is sent instead to nodes that support it, and the
+        decoder must read the replies to both methods.
         """
         session = self._open_session()
         read = self._read if read is None else read
@@ -324,7 +326,7 @@ class ClientCore:
             request = msgspec.structs.replace(request, read=read)
         params = encode_params(operation, request)
         deadline_s = check_deadline(self._deadline(deadline_s))
-        # Actions go to the leader, and so do ledger queries, unless their `read` mode lets any node answer.
+        # Non-idempotent writes and linearizable reads of the ledger go to the leader. The rest may go to any node.
         wants_leader = operation.kind is RetryKind.NOT_IDEMPOTENT or (operation.reads_ledger and read == "linearizable")
         if not wants_leader and address is None:
             session.discovery.refresh()
@@ -336,7 +338,7 @@ class ClientCore:
         # A user who gives a single address wants exactly that node or proxy, so do not try followers.
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
-        # An action carries no id, so identify it by its method and parameters.
+        # A non-idempotent write has no id. To remember that it is in doubt, use its method and parameters as a key.
         action_keys = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.NOT_IDEMPOTENT else []
         if self._in_doubt.has_any(action_keys):
             retry_state.mark_in_doubt()
@@ -346,7 +348,7 @@ class ClientCore:
                 if response is None or response.error is not None:
                     response = await send_with_retries(session.connections, retry_state, lambda: params, response)
                 if is_spread:
-                    # Discover the followers only now, so that a program with a single query connects to a single node.
+                    # Look for followers only after a query, so that a one-query program opens only one connection.
                     session.discovery.refresh(for_followers=True)
             answer = decode_value(decoder, response.result)
         except TimeoutError:

@@ -1,8 +1,8 @@
-"""Runs one call that creates accounts, transfers or transactions, and chooses a truthful error if it fails.
+"""Runs one call that creates accounts, transfers or transactions, and chooses the right error if it fails.
 
-NotCommitted and Rejected promise that the events did not happen, not merely that this call had no effect. So they are
-raised only if no attempt of this client with the same ids may have taken effect. The batcher knows what became of the
-current request, and in_doubt.py remembers the unanswered attempts of earlier calls.
+NotCommitted and Rejected promise that no attempt of this client with these ids took effect, even in an earlier call. If
+that is not certain, OutcomeUnknown is raised instead. The batcher knows what became of the current request, and
+in_doubt.py remembers the unanswered attempts of earlier calls.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
 from raftpay.protocol.replies import REPEAT_SUFFIX
 
-# The time that a request still gets if the call's deadline expired just before it, such as between parts of a list.
+# A call that needs several requests gives each at least this much time, even if its deadline has just passed.
 TIME_LEFT_S_MIN: Final = 0.001
 
 
@@ -67,8 +67,7 @@ class EventCreation(Generic[Event, ResultKind]):
     async def create(
         self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
     ) -> Outcomes[ResultKind]:
-        """Send the events, and return an Outcome for each. Raises ClientError. See create_transfers for
-        `sent_before`."""
+        """Send the events, and return an Outcome for each. `sent_before` is explained at `create_transfers`."""
         call: BatchedCall | None = None
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
@@ -84,7 +83,7 @@ class EventCreation(Generic[Event, ResultKind]):
             self.check_not_in_doubt(error, events, sent_before=sent_before)
             raise
         finally:
-            # The call holds the exception, whose traceback holds this frame. Clearing it breaks that cycle.
+            # Break the reference cycle call -> exception -> traceback -> this frame -> call.
             call = None
         outcomes = self._outcomes(answers)
         if outcomes.are_ok:
@@ -125,10 +124,10 @@ class EventCreation(Generic[Event, ResultKind]):
     async def _send_in_parts(
         self, batcher: EventBatcher, batches: list[EventBatch], ends_s: float
     ) -> list[CallResults]:
-        """Send the batches of a long list in order, because events may depend on earlier ones, and pipeline if
-        possible.
+        """Send the batches of a long list in order, because an event may depend on earlier ones.
 
-        The first batch is sent alone, so that if it fails, its error is true of the whole list.
+        The first batch is sent alone, so that its failure means that no later batch was sent. After that, each batch is
+        sent while the one before it is still in flight, if possible.
         """
         loop = asyncio.get_running_loop()
         answers: list[CallResults] = []
@@ -152,7 +151,7 @@ class EventCreation(Generic[Event, ResultKind]):
             if ahead is not None:
                 batcher.drop(ahead)
             if len(answers) < len(batches):
-                # The caller never sees the results of the batches that succeeded, so their ids are now in doubt.
+                # The call fails, so its caller never learns which batches took effect. Record their ids as in doubt.
                 for batch, _ in zip(batches, answers, strict=False):
                     self.in_doubt.add(batch.ids())
         return answers
@@ -168,7 +167,7 @@ def check_known(table: ResultTable[ResultKind], numbers: bytes) -> None:
 
 
 def _ids(events: Sequence[Event]) -> list[str]:
-    """Return the ids of the events, skipping anything that is invalid, since the arguments may not be validated yet."""
+    """Return the ids of the events. The events may not be validated yet, so anything malformed is skipped."""
     given = events if isinstance(events, list | tuple) else []
     return [id_ for event in given if isinstance(id_ := getattr(event, "id", None), str)]
 
@@ -179,7 +178,7 @@ async def add_reasons(
     transfers: Sequence[Transfer],
     left_s: float,
 ) -> None:
-    """Add to each `id_already_failed` outcome why its id was first refused. A failed lookup is ignored."""
+    """For each `id_already_failed` outcome, look up why its id was first refused. A failed lookup is ignored."""
     if CreateTransferResult.ID_ALREADY_FAILED not in outcomes.numbers:
         return
     clock = asyncio.get_running_loop().time

@@ -10,7 +10,7 @@ from raftpay.client.arguments import invalid
 from raftpay.ledger import TIME_MAX, AccountQuery, BalancesQuery, TransferQuery
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-# The years 2017 to 2096 in seconds and in milliseconds. As nanoseconds, these are in the first two hours of 1970.
+# An integer in these ranges (the years 2017 to 2096) was probably given in seconds or milliseconds by mistake.
 _SECONDS: Final = range(1_500_000_000, 4_000_000_000)
 _MILLISECONDS: Final = range(1000 * _SECONDS.start, 1000 * _SECONDS.stop)
 
@@ -34,9 +34,10 @@ def _since_epoch(time: datetime, field: str) -> int:
 
 
 def time_bound(time: int | datetime, field: str, *, is_end: bool) -> int:
-    """Return the start or the inclusive end of a query's period in nanoseconds. Other types are left to the encoder.
+    """Return the start or the inclusive end of a query's period in nanoseconds. Only a datetime is converted.
 
-    An end includes its whole microsecond, so that it includes the record whose time `to_datetime` has converted.
+    An end is rounded up to the last nanosecond of its microsecond. So a record is included if the end is
+    `to_datetime(record.timestamp)`.
     """
     if isinstance(time, datetime):
         return min(max(_since_epoch(time, field) + 999 * is_end, 0), TIME_MAX)
@@ -46,7 +47,7 @@ def time_bound(time: int | datetime, field: str, *, is_end: bool) -> int:
 
 
 def in_nanoseconds(query: TimedQuery) -> TimedQuery:
-    """Return the query with its datetimes as nanoseconds. Anything that is no such query is left to the encoder."""
+    """Return the query with its datetimes converted to nanoseconds. A value of another type is returned as it is."""
     if isinstance(query, BalancesQuery):
         return replace(query, at=time_bound(query.at, "query.at", is_end=True))
     if not isinstance(query, AccountQuery | TransferQuery):

@@ -19,15 +19,15 @@ class IdSource:
     def __init__(self) -> None:
         # The lock is reentrant, because a signal handler or a finalizer may interrupt the thread that holds it.
         self._lock = threading.RLock()
-        # The time and tail of the last id. A new tail starts in the lower half of its range, to leave room to count up.
+        # The two parts of the last id: its time, and the 74-bit counter that follows the time.
         self._milliseconds = 0
         self._tail = 0
         self._process = os.getpid()
 
     def new(self) -> str:
         if self._process != os.getpid():
-            # A forked child inherits the lock, possibly held, and the tail. Replace the lock and force a new random
-            # tail.
+            # After a fork the lock may be held, and the parent counts on from the same tail. An overflowing tail makes
+            # the code below choose a new random one.
             self._lock, self._tail = threading.RLock(), 1 << _TAIL_BITS
             self._process = os.getpid()
         with self._lock:

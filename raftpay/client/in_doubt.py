@@ -1,10 +1,9 @@
-"""Remembers the ids that a client sent without getting an answer, so that no later error claims they did not happen.
+"""Remembers the ids that a client sent without getting an answer, so that no later error says they had no effect.
 
 An unanswered attempt may still sit in the log of an unreachable node, or unread in the socket of a stopped one. It can
-take effect at any later time, even after that leader has been replaced and others have written. So neither a lookup
-that finds nothing nor a later successful write proves anything. Only the ledger's answer for the same id settles it,
-because an id takes effect, or is permanently refused, exactly once. Permanently refused ids are forgotten here. Ids
-that took effect stay, so that no later error denies them.
+take effect at any later time, even after a change of leader. So a lookup that finds nothing proves nothing, and neither
+does a later successful write. Only the ledger's answer for the same id is final. If that answer is a permanent refusal,
+the id is forgotten here. If the id took effect, it stays, so that no later error says otherwise.
 """
 
 from collections.abc import Iterable

@@ -1,9 +1,8 @@
 """Asks the other nodes whether there is a new leader when a node falls silent while a response is due.
 
-The connections of a killed process break at once. Those of a stopped or unreachable process stay open, and waiting for
-their timeout would take seconds. The silent connection is closed only if another node says that it is the leader
-itself, so a leader that is merely slow keeps its clients. A follower that a caller has addressed directly is not given
-up either, because a leader elsewhere says nothing about its health.
+The connections of a stopped or unreachable process stay open, and waiting for their timeout would take seconds. So the
+silent connection is closed early if another node confirms that it is the leader now. A leader that is merely slow keeps
+its clients. So does a follower that a caller has chosen with `address`, because no other node can answer that caller.
 """
 
 import asyncio
@@ -68,6 +67,6 @@ class LeaderProbe:
 
 
 def _replaces(leader: NodeStatus, silent: Connection) -> bool:
-    """Return whether this leader has replaced the silent node. The leader of a standby or a test copy has not."""
+    """Return whether `leader` now leads the silent node's ledger, and not a standby or a test copy of that ledger."""
     epoch, own = leader.epoch, silent.epoch
     return leader.is_ready and epoch.is_copy == own.is_copy and (epoch.is_open or epoch.number == own.number)

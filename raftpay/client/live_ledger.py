@@ -1,16 +1,14 @@
-"""Decides which cluster holds the live ledger when a client's addresses lead to several, such as a primary and a
-standby.
+"""Decides which cluster has the live ledger, when a client's addresses lead to several (a primary and a standby, say).
 
-The gateway, the relay, the doctor and the commands all use these rules. They rely only on the nodes' handshake replies
-("greetings", see server/lifecycle.py), which connection.py collects.
-1. A cluster is permanently replaced once a ledger that descends from it has been opened. It may never learn that
-   itself.
-2. Among the other clusters, the one with the best state answers. A test copy never replaces or outranks a cluster.
-3. A member list counts only if it contains the address from which it came. Behind a tunnel, the same addresses may lead
-   to another ledger.
-4. A client's ledger is the first open one that it meets. Nodes refuse its writes if payments may have been lost since.
-5. A test copy (`restore --copy`) becomes a client's ledger only if all the client's addresses belong to that copy.
-6. A ledger that may not be the live one is accepted only after a search has found no better one.
+The gateway, the relay and the commands all use these rules. The rules rely only on the nodes' handshake replies (see
+server/lifecycle.py), which connection.py collects.
+1. A cluster counts as permanently replaced once a ledger restored from it has been opened, even if it never finds out.
+2. Of the other clusters, the one with the best `LedgerState` is used. A test copy never replaces or outranks a cluster.
+3. A node's member list is trusted only if it contains the address at which the node was reached. Otherwise the node may
+   be behind a tunnel, and the listed addresses may lead to another ledger.
+4. A client belongs to the first open ledger that it meets. Nodes refuse its writes after a later loss of payments.
+5. A client uses a test copy (`restore --copy`) only if all the client's addresses belong to that copy.
+6. Before a client accepts a ledger that might be stale, it searches its other addresses for a better one.
 """
 
 from collections.abc import Iterable
@@ -34,9 +32,9 @@ def greeting_of(status: NodeStatus) -> Welcome:
 
 
 def staleness_warning(leader: NodeStatus) -> str:
-    """Return a warning if this leader's cluster may lack the latest payments because it is not live, or else ""."""
+    """Return a warning if this leader's ledger is not the live one and so may lack the latest payments, or ""."""
     state = state_of(leader)
-    # If the leader refuses no writes, it is merely newly elected and about to check the backup target.
+    # A new leader is UNCONFIRMED until it has checked the backup target. Warn only if it also refuses writes.
     is_behind = state in (LedgerState.STANDBY, LedgerState.CLOSED) or (state in MAYBE_STALE and leader.refusal != "")
     return not_live_warning(state) if is_behind else ""
 
@@ -76,15 +74,13 @@ class KnownClusters:
         return state_of(node) is LedgerState.LIVE and not node.is_copy and not self.is_replaced(node)
 
     def is_past(self, node: Welcome) -> bool:
-        """Return whether the node's cluster is obsolete: it is closed, replaced, or the standby of a replaced
-        cluster."""
+        """Return whether the node's cluster is obsolete: closed, replaced, or the standby of a replaced cluster."""
         state = state_of(node)
         is_orphan = state is LedgerState.STANDBY and node.origin_id in self._replaced
         return state is LedgerState.CLOSED or is_orphan or (state is not LedgerState.LIVE and self.is_replaced(node))
 
     def rank(self, node: Welcome) -> tuple[int, ...]:
-        """Return a sort key that puts the node most likely to have the live ledger first, and nodes without
-        data last."""
+        """Return a sort key that puts nodes in the order of how likely they are to have the live ledger."""
         is_empty = not node.founding_id and state_of(node) is LedgerState.LEADERLESS
         return is_empty, node.is_copy, self.is_replaced(node), state_of(node).rank, -node.number
 
@@ -113,9 +109,9 @@ class KnownLedger:
     """Records which ledger a client works with. It lasts for the client's whole life, even in a forked child."""
 
     def __init__(self, lineage: int | None = None) -> None:
-        """`lineage` is the ledger's lineage if the caller knows it from an earlier run. It may be a test copy's."""
-        # `lineage` is None until the client meets an open ledger, since a read-only one cannot have acknowledged a
-        # payment. `copy` is the lineage of the test copy that the client may use, if any.
+        """Pass `lineage` if an earlier run of the program knew it. The lineage may also be that of a test copy."""
+        # `lineage` identifies the client's ledger. It is None until the client meets an open ledger, because only that
+        # can acknowledge payments. `copy` is the lineage of the one test copy that the client may use, if any.
         self.lineage = self.copy = lineage
         self.clusters = KnownClusters()
         # The roles that the latest handshake granted to the client. It is empty if the node did not say.

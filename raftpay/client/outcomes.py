@@ -28,8 +28,8 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
     result: an enum member with `wire_name`, `result_class` and a general `sentence`. Compare it or use `is_ok`: it is
         an integer, and CREATED is 0.
     timestamp: the event's time in nanoseconds since the epoch; for `exists`, the time of this retry.
-    reason: with `id_already_failed`, the result that refused the id at first. None otherwise, if an older release or
-        (for a limited token) another caller spent the id, or if the deadline passed before a node told it.
+    reason: for `id_already_failed`, the result with which the id was first refused; otherwise None. It is also None if
+        an older release refused the id, if a limited token asks about another caller's id, or if the deadline passed.
     """
 
     result: OutcomeKind
@@ -50,7 +50,7 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
         return self.result.is_ok
 
     def raise_for_refusal(self) -> Self:
-        """Raise Refused, which says why and what to do, if the ledger refused the event. Otherwise return this."""
+        """Raise Refused, which says why and what to do, if the ledger refused the event. Otherwise return `self`."""
         if not self.result.is_ok:
             raise Refused(self._describe(), self)
         return self
@@ -83,7 +83,7 @@ class ResultTable(Generic[ResultKind]):
         self.refusal: Final = re.compile(b"[^%b]" % re.escape(self.ok))
 
     def refusal_of(self, number: int) -> ResultKind | None:
-        """Return the refusal with this number, or None if the number is 0 or comes from a later release."""
+        """Return the result with this number, or None if the number is 0 (success) or unknown to this release."""
         return self.members[number] if 0 < number < len(self.members) else None
 
     def unknown_in(self, numbers: bytes) -> bytes:
@@ -111,7 +111,6 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         self._table, self._parts = table, parts
         self._are_repeats = False
         self._reasons: dict[int, ResultKind | None] = {}
-        # `_starts` holds the position of each part's first event.
         if len(parts) == 1:
             self.numbers, self._starts = parts[0][1], [0]
         else:
@@ -135,7 +134,10 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
                 )
 
     def raise_for_refusal(self) -> Self:
-        """Raise Refused for the first refused event, or for the one that broke its chain. Others may be in effect."""
+        """Raise Refused if any event was refused, although others may be in effect. Otherwise return `self`.
+
+        The error names the first event that failed for its own reason, rather than because its linked chain failed.
+        """
         if not self.are_ok:
             position, outcome = min(self.refused(), key=lambda one: one[1].result.name == "LINKED_EVENT_FAILED")
             raise Refused(f"event {position}: {outcome._describe()}", outcome, position)

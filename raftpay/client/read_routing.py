@@ -1,10 +1,9 @@
-"""Moves reads off the leader: it discovers nearby nodes and healthy followers, and sends history queries to followers.
+"""Takes read load off the leader: it finds nearby nodes and healthy followers, and sends history queries to followers.
 
 A follower answers only once it has everything that the leader had committed, so such a query stays linearizable. The
 follower gets one attempt. If that fails, or the follower falls behind meanwhile, the query goes to the leader.
 
-A node is near if it is in the client's zone. Until the zones are known, or if no node is near, all nodes count as
-equal.
+A node is near if it is in the client's zone. While no node is known to be near, no node is preferred.
 """
 
 import asyncio
@@ -21,8 +20,8 @@ from raftpay.errors import ClientError, ProtocolError
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
-# Probe a follower that has answered no query for this long. That is sooner than leader_probe.py would mistake a long
-# query for a silent node.
+# A follower that has answered none of its pending queries for this long is probed. This is shorter than SUSPICION_S in
+# core.py, after which a follower that is busy with a long query would be taken for a silent node.
 QUIET_S: Final = 0.15
 # A follower that needs longer than this to catch up with the leader is considered to lag, and is not used.
 LAG_S_MAX: Final = 0.5
@@ -38,7 +37,7 @@ class FollowerReads:
         self._loop = asyncio.get_running_loop()
         # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
-        # For each follower's address, the queries that await its reply. `_watches` has the task that monitors them.
+        # The queries that await a reply, by the address of the follower that was asked.
         self._waiting: dict[str, dict[asyncio.Future[ReplyOrError | None], None]] = {}
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._have_answered: set[str] = set()
@@ -55,7 +54,7 @@ class FollowerReads:
             self.addresses.remove(address)
 
     async def ask(self, retry_state: RetryState, params: Params) -> RpcResponse | None:
-        """Ask the least busy follower. Return its answer or a final rejection, or None if the leader must be asked."""
+        """Send a query to the least busy follower, and return its response, or None if the leader must be asked."""
         connection = self._choose()
         if connection is None:
             return None
@@ -76,7 +75,7 @@ class FollowerReads:
             del waiting[answer]
         if isinstance(reply, RpcResponse) and (reply.error is None or is_final(reply.error)):
             self._have_answered.add(address)
-            # Let the leader decide on "forbidden": a follower checks rights before it catches up, and may miss a grant.
+            # After "forbidden", ask the leader: the follower may not have applied a recent grant of access yet.
             return None if reply.error is not None and reply.error.code == "forbidden" else reply
         self.avoid(address)
         return None
@@ -97,7 +96,7 @@ class FollowerReads:
         return None
 
     async def _watch(self, address: str) -> None:
-        """Monitor a follower while queries wait for it, and abandon them if it neither answers nor passes a probe.
+        """Probe a follower whose queries go unanswered. If the probe fails, give them up, so they go to the leader.
 
         A node answers a connection's queries in order, so the probe also fails if an earlier read hangs on the disk.
         """

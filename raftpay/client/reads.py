@@ -61,14 +61,13 @@ class ReadMethods(ClientCore):
     """The part of AsyncClient that reads the ledger."""
 
     async def units(self, **how: Unpack[How]) -> dict[str, int]:
-        """Return the recorded decimals of custom currencies by code, in the form that `to_minor` and
-        `to_decimal` take."""
+        """Return the number of decimals of each custom currency, by code. `to_minor` and `to_decimal` accept it."""
         try:
             return await self._ask(Operations.units, ReadRequest(), **how)
         except Rejected as error:
             if error.code != "unsupported":
                 raise
-            return {}  # No unit can have been recorded while a node runs an older release.
+            return {}  # Units cannot be recorded until all nodes support them, so there are none.
 
     async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
         """Return the account for each id, in order, with None for an id that has no account."""
@@ -83,12 +82,11 @@ class ReadMethods(ClientCore):
         return await self._look_up(Operations.lookup_transactions, ids, **how)
 
     async def lookup_refusals(self, ids: Sequence[str], **how: Unpack[How]) -> list[int]:
-        """Return for each id the number of the CreateTransferResult that refused it permanently, or 0 if none
-        is known."""
+        """Return why each id was permanently refused, as the number of a CreateTransferResult, or 0 if unknown."""
         return await self._look_up(Operations.lookup_refusals, ids, **how)
 
     async def audit_subjects(self, ids: Sequence[str], **how: Unpack[How]) -> list[AuditSubject | None]:
-        """Return what the audit event with each id changed, for `raftpay reconcile`, or None if it has only text."""
+        """Return what each of these audit events changed, or None if that was not recorded. Used by `reconcile`."""
         return await self._look_up(Operations.audit_subjects, ids, **how)
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
@@ -128,7 +126,7 @@ class ReadMethods(ClientCore):
         return async_items_of(self.account_balances, query, how)
 
     def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
-        """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
+        """Yield all transfers that match the query. Unlike `query_transfers`, this continues past empty pages."""
         return async_items_of(self.query_transfers, query, how)
 
     def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
@@ -149,17 +147,17 @@ class ReadMethods(ClientCore):
         rewinds: bool = False,
         **how: Unpack[How],
     ) -> AsyncIterator[Change]:
-        """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
+        """Yield the ledger's events in order, and then wait for more. If a node fails, another one is used.
 
         after: the `cursor` of the last event that you have handled; "start"; "end" (as of the first iteration); or
             a datetime or f"@{time_ns}", to begin with the first event of that time or later.
         follow: pass False to stop at the end. limit: events per request.
         internal: pass False to leave out raftpay's own events (`Change.is_internal`).
-        rewinds: pass True if you never act on an event beyond `after`, or skip repeats by their cursor and watch
-            `ChangePage.losses`. Events that survive a restore then keep their cursors, and those stay valid.
+        rewinds: if True, events that survive a restore keep their cursors, and those cursors stay valid. Pass True only
+            if you never act on an event beyond `after`, or if you skip repeats by cursor and watch `ChangePage.losses`.
 
-        Raises CursorLost after a restore (with `rewinds`, only if it has lost that event), and NotCommitted if no node
-        answers within the deadline: call it again with your last cursor.
+        Raises CursorLost after a restore. With `rewinds`, it does so only if the restore lost the event at your cursor.
+        Raises NotCommitted if no node answers within the deadline; then call it again with your last cursor.
         """
         fetch = partial(self.changes_page, limit=limit, internal=internal, rewinds=rewinds, **how)
         return async_changes_of(fetch, after, follow=follow)
@@ -180,7 +178,7 @@ class ReadMethods(ClientCore):
         """
         if isinstance(after, datetime):
             after = f"@{time_bound(after, 'after', is_end=False)}"
-        # A long poll may read slightly stale data, because it waits for newer events anyway.
+        # By default a long poll accepts data that is one second old, because it waits for newer events anyway.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
         request, address = (

@@ -71,12 +71,14 @@ _DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {
 
 
 class _RecordBatcher(LingerBatcher):
-    """A batcher that asks for the stored records. Each result also has them, and the item for the call's first
-    event."""
+    """A batcher that asks the node to return the stored records with the results.
+
+    Each call's results end with all the returned records, and then the one that belongs to the call's first event.
+    """
 
     def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
         call = super()._new_call(batch, deadline_s)
-        # Send a large batch alone: it needs no records, and sharing its request would deny them to the other calls.
+        # Give a large batch its own request. If it shared one, the node would return no records for the other calls.
         call.is_alone |= batch.count >= LINGER_EVENTS_MAX
         return call
 
@@ -147,7 +149,6 @@ class RecordClient(AsyncClient):
     async def change_account(
         self, request: AccountUpdate | OperateRequest
     ) -> tuple[Outcome[OperatorResult], RecordWithUnits[AccountRecord]]:
-        # The reply type is Any because it comes from the variant of the method that returns records.
         operation: Operation[Any, Any] = (
             Operations.operate if isinstance(request, OperateRequest) else Operations.update_account
         )
@@ -161,7 +162,7 @@ class RecordClient(AsyncClient):
         return outcome, None
 
     async def lock_period(self, request: ClosePeriodRequest) -> PeriodLock:
-        """Close an accounting period, and return the new lock. Every release that can close a period returns it."""
+        """Close an accounting period, and return the new lock. Unlike other records, the node always returns this."""
         operation: Operation[Any, Any] = Operations.close_period
         reply = await self._ask(operation, request, variant=(operation.name + RECORDS_SUFFIX, _CLOSE_PERIOD_DECODER))
         check_closed(request.through, reply.number)
@@ -178,7 +179,10 @@ class RecordClient(AsyncClient):
 
 
 def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> RecordWithUnits[TransactionRecord]:
-    """Build a transaction's record from its outcome, or return None. The record's balances have no transfer ids."""
+    """Build the record of a transaction from what was sent and its outcome, or return None if it needs a lookup.
+
+    The balances in a record built here have no transfer ids.
+    """
     if not isinstance(outcome, _OutcomeWithRecords) or outcome.records is None:
         return None
     records, item, time = outcome.records, outcome.item, outcome.timestamp
@@ -196,7 +200,7 @@ def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> Reco
 def _record_of(
     sent: Transfer, currency: str, time: int, by: str, leg_of: tuple[Transaction, int] | None = None
 ) -> TransferRecord:
-    """Build the record of a newly created transfer without flags from the transfer that was sent.
+    """Build the record that the ledger has stored for `sent`, which must be a new transfer without flags.
 
     For a leg of a transaction, `leg_of` is that transaction and the leg's position in it.
     """

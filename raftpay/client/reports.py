@@ -1,6 +1,6 @@
-"""The methods of AsyncClient for finance and support: balance sums, value dates, period closing and a payment's steps.
+"""The reporting methods of AsyncClient: summed balances, statements, related transfers and accounting periods.
 
-Nodes compute a large sum in parts (ledger/query/report_queries.py), which BalanceAggregator adds up for both clients.
+A node returns a large sum in parts (ledger/query/report_queries.py), and BalanceAggregator adds them up.
 """
 
 import re
@@ -22,14 +22,14 @@ from raftpay.ledger.reports import GroupTotals, SumPart
 from raftpay.ledger.results import SettingResult
 from raftpay.protocol import BalancesRequest, LedgerClock, Operations
 
-# A cursor consists of a ledger position and, in hex, the name of the last group on the previous page.
+# The cursor of a balance report is "POSITION.NAME": a ledger position, and the previous page's last group in hex.
 _CURSOR: Final = re.compile(r"([0-9a-f-]+)\.((?:[2-7][0-9a-f])+)")
 
 
 class BalanceAggregator:
-    """Adds up the partial results of a balances query. The constructor raises Rejected for an invalid query.
+    """Adds up the parts in which a node answers a balances query. Raises Rejected for an invalid query.
 
-    It does no I/O, and never holds more groups than one page plus one part.
+    It does no I/O. It keeps at most one page of account groups in memory, plus the part that it is adding.
     """
 
     def __init__(self, query: BalancesQuery) -> None:
@@ -80,8 +80,7 @@ class ReportMethods(ClientCore):
         return await self._ask(Operations.value_transfers, rows.ValueDatesRequest(query), **how)
 
     async def related_transfers(self, transfer_id: str, **how: Unpack[How]) -> list[TransferRecord]:
-        """Return up to 256 steps of the payment that this transfer is part of: hold, changes, captures, void and
-        refunds."""
+        """Return up to 256 transfers of the same payment as this one: its hold, changes, captures, void, refunds."""
         return await self._ask(Operations.related_transfers, rows.RelatedRequest(transfer_id), **how)
 
     async def period(self, **how: Unpack[How]) -> PeriodLock:
@@ -91,7 +90,8 @@ class ReportMethods(ClientCore):
         except Rejected as error:
             if error.code != "unsupported":
                 raise
-            return PeriodLock(None, 0)  # No period or offset can be set while a node runs an older release.
+            # No period or offset can be set until all nodes support them, so these defaults apply.
+            return PeriodLock(None, 0)
 
     async def clock(self, **how: Unpack[How]) -> LedgerClock:
         """Return the ledger's current time, and the UTC offset at which its days end.
@@ -120,7 +120,10 @@ class ReportMethods(ClientCore):
         check_closed(through, (await self._ask(Operations.close_period, request, deadline_s=deadline_s))[1])
 
     async def set_day_offset(self, minutes: int, *, deadline_s: float | None = None) -> None:
-        """Make the ledger's days end at midnight `minutes` ahead of UTC. Raises Rejected once a period is closed."""
+        """Make the ledger's days end at midnight in the time zone that is `minutes` ahead of UTC.
+
+        Raises Rejected if an accounting period has already been closed.
+        """
         _, result = await self._ask(Operations.set_day_offset, rows.DayOffsetRequest(minutes), deadline_s=deadline_s)
         if result:
             raise invalid("minutes", "a period is closed, and another offset would change its figures")

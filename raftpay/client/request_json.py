@@ -1,8 +1,8 @@
 """The JSON form of a request, which an application stores in its own database until the ledger has answered.
 
-Stored rows must stay readable in every later release, so fields and flags go by name. Fields that have their default
-are left out, so that an older release can read whatever it could have written. Amounts and times are strings, because
-many JSON tools round large integers.
+Fields and flags are stored by name, so that every later release can read them. Fields with default values are left out,
+so an older release can read any request that uses no newer feature. Amounts and times are strings, because many JSON
+tools round large integers.
 """
 
 import json
@@ -72,7 +72,7 @@ def _flag_names(kind: type[AccountFlag | TransferFlag], bits: int) -> list[str]:
     return list(known)
 
 
-def _struct_of(kind: type[Struct], fields: dict[str, Any]) -> Any:  # Any: JSON values, and an instance of `kind`.
+def _struct_of(kind: type[Struct], fields: dict[str, Any]) -> Any:
     types = {field.name: field.type for field in msgspec.structs.fields(kind)}
     values: dict[str, object] = {}
     for name, value in fields.items():

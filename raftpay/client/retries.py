@@ -24,10 +24,10 @@ from raftpay.protocol import OPERATIONS, RetryKind, Welcome
 from raftpay.wire.rpc import RpcError, with_reason_and_field
 
 RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
-# The advice speaks only of this client's attempts, because another process may have sent the same ids.
+# The advice in a NotCommitted error. It says "this client", because another process may have sent the same ids.
 SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
 ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
-# A node that says "nothing was written" knows only the attempt that it refused, so the client rewords that phrase.
+# Matches "nothing was written" in a node's error. The client rewords it, because an earlier attempt may have succeeded.
 _NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
 _UNKNOWN_FIELD: Final = re.compile(
     r"^\S+: (object contains unknown field|expected array of at most length|invalid enum value)"
@@ -38,10 +38,10 @@ SEARCH_PAUSE_S_MAX: Final = 0.1
 # After this many pauses the client assumes an outage rather than an election, and lets the pauses grow longer.
 ELECTION_PAUSES: Final = 10
 OUTAGE_PAUSE_S_MAX: Final = 0.3
-# A request that waits for another's leader search starts its own after this time, since a silent node may block the
-# searcher. It keeps waiting if the searcher is merely pausing between rounds.
+# While one request searches for the leader, the others wait up to this long. Then they search too, since a silent node
+# may be blocking the first. They keep waiting if the first is only pausing between two rounds over the nodes.
 FOLLOW_PAUSE_S: Final = 0.2
-# A waiting request searches for the leader itself after this many pauses, in case the searcher has its own problem.
+# After this many pauses a waiting request searches for the leader itself, even if another request is searching.
 FOLLOW_PAUSES_MAX: Final = 8
 # The first and the longest pause before retrying a node that is overloaded.
 BUSY_PAUSE_S: Final = 0.05
@@ -54,7 +54,8 @@ class _NextStep(Enum):
     NEVER = 3
 
 
-# For each error code: whether the request may have happened, and what to do next. Unknown codes assume the worst.
+# For each error code, whether the request may have taken effect, and what to do next. After an unknown code, the client
+# assumes that it may have.
 _MEANINGS: Final[dict[str, tuple[bool, _NextStep]]] = {
     "not_leader": (False, _NextStep.ELSEWHERE),
     "unavailable": (False, _NextStep.ELSEWHERE),
@@ -94,23 +95,23 @@ class RetryState:
     wait_s = 0.0
     # Whether this is a local read, which any cluster may answer, even a standby.
     is_local = False
-    # `faster_method` is an equivalent method that newer nodes support. `chosen_method` is the one last sent.
+    # `faster_method` is sent instead of `method` to nodes that support it. `chosen_method` is the one last sent.
     faster_method = chosen_method = ""
-    # Whether a node has rejected the request as invalid. Some of the calls that share it may still be acceptable.
+    # Whether a node has rejected the request as invalid. A batcher then resends the request's calls one by one.
     is_rejected = False
     # The addresses that were tried in the current round.
     _tried: frozenset[str] = frozenset()
-    # Whether some node has understood the request, even though it could not answer it.
+    # Whether any node has shown that it supports this request, by refusing it for some other reason.
     _is_known = False
     _pauses = 0
-    # Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet.
+    # True while the request pauses because it has tried every node without success.
     is_between_rounds = False
     # The most recent failure, which is quoted in the final error message.
     _problem = ""
     _skip_reason = ""
-    # The address and the words of the last node that refused. They say more than another node's closed port.
+    # The address and error text of the last node that refused the request, for the final error message.
     _refusal = "", ""
-    # The addresses at which the last attempt found no node.
+    # The addresses that could not be reached when they were last tried.
     _unreachable: frozenset[str] = frozenset()
 
     def __init__(
@@ -135,18 +136,16 @@ class RetryState:
 
     @property
     def may_have_happened(self) -> bool:
-        """Whether any attempt of this write has taken effect, may have, or still may. It is always false for a
-        query."""
+        """Whether any attempt of this write has taken effect, may have, or still may. Always False for a query."""
         return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
 
     def method_for(self, node: Welcome) -> str:
-        """Choose the method to send to this node. An older release, which reports no `standing`, lacks the
-        faster one."""
+        """Return `faster_method` if this node supports it, or else `method`. Older releases send no `standing`."""
         self.chosen_method = (node.standing and self.faster_method) or self.method
         return self.chosen_method
 
     def mark_in_doubt(self) -> None:
-        """Record that an earlier request for the same action may have taken effect."""
+        """Record that the same write was sent by an earlier call, which may have taken effect."""
         self._is_uncertain = True
 
     def begin(self) -> None:
@@ -199,14 +198,15 @@ class RetryState:
         if error.code != "not_leader" or self._refusal[0] in ("", self.address, *self._unreachable):
             self._refusal = self.address, f"{error.code}: {message}"
         if error.code != "not_leader" or not self._problem:
-            # Keep an earlier error in preference to "not_leader", because the leader's own error says more.
+            # "not_leader" does not overwrite an earlier error, which usually says more about the cause.
             self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
             self.router.accept_leader_hint(error.leader, by=self.address)
         if not _is_too_new(error):
             self._is_known = True
         elif self._kind is RetryKind.QUERY and not self.is_pinned and (self._is_known or not self._pauses):
-            # During a rolling upgrade another node may support the query. Ask each once, and keep trying if one does.
+            # This node is too old for the query, but during a rolling upgrade another may not be. Ask each node once,
+            # and keep retrying only if one of them supports it.
             return self._elsewhere()
         if then is _NextStep.NEVER:
             text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
@@ -240,17 +240,16 @@ class RetryState:
         return (CursorLost if error.reason == CursorLost.code else Rejected)(text, code=error.reason, field=field)
 
     def failed_ahead(self, error: RpcError | None) -> None:
-        """Record that a pipelined attempt was refused, or was lost if `error` is None.
+        """Record that a request failed that was sent before the previous request had its reply (pipelined).
 
-        No decision follows from that, because the cause may be the preceding request, or a node too old to support
-        pipelining.
+        `error` is None if the connection was lost. The failure never ends the retries, because its cause may be the
+        previous request, or a node that is too old for pipelining.
         """
         self._is_open = False
         self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
 
     def not_understood(self, why: str) -> ClientError:
-        """Return the error for a response that this release cannot decode. The node succeeded, so a retry is
-        useless."""
+        """Return the error for a successful response that the client cannot decode. A retry would not help."""
         self._is_uncertain = True
         self._problem = f"{self.address}: {why}"
         return self._give_up().error
@@ -264,7 +263,7 @@ class RetryState:
         return self._give_up("the client was closed").error
 
     def _telling_cause(self) -> str:
-        """Return what the last problem does not show: that most nodes are gone, and what a living node has said."""
+        """Return extra detail for the error message: whether most nodes are unreachable, and what another answered."""
         address, words = self._refusal
         if not address or address in self._unreachable:
             return ""
@@ -309,8 +308,7 @@ class RetryState:
         return Retry(pause_s, seeks_leader=self._wants_leader)
 
     def try_extend_pause(self) -> bool:
-        """After a pause in the leader search, return whether to pause again because another request does the
-        searching."""
+        """Return whether this request should keep waiting, because another request is searching for the leader."""
         first = self.router.first_seeker(self)
         if first is self or not first.is_between_rounds or self._pauses % FOLLOW_PAUSES_MAX == 0:
             return False
@@ -350,5 +348,5 @@ def _is_too_new(error: RpcError) -> bool:
 
 
 def _reword_for_attempt(message: str) -> str:
-    """Reword a node's "nothing was written", which is true of one attempt, so it is not read as true of the payment."""
+    """Replace "nothing was written" with "that attempt was refused", since an earlier attempt may have succeeded."""
     return _NOTHING_WRITTEN.sub(lambda said: f"{'That' if said[1] == 'N' else 'that'} attempt was refused", message)

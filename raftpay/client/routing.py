@@ -30,12 +30,12 @@ class Router:
         assert addresses, "checked where the client is made"
         self._addresses = addresses[:ADDRESSES_MAX]
         self._given: Final = addresses
-        # These addresses are tried only after all others.
+        # The addresses that are tried only after all others have been tried.
         self._reserve: set[str] = set()
-        # A random starting point spreads the first leader guesses and the local reads of many clients over the nodes.
+        # Nodes are tried round-robin from this position. It starts at random, so that many clients spread their load.
         self._turn = rng.randrange(len(self._addresses))
         self.rng: Final = rng
-        # The in-memory client turns this off, so that a failure which a test injects reaches the caller at once.
+        # Whether failed requests are retried. InMemoryClient turns this off, so that injected failures reach the test.
         self.retries = True
         # The responsive nodes in the client's zone, which are tried first for requests that any node may answer.
         self.near: set[str] = set()
@@ -55,8 +55,10 @@ class Router:
         return router
 
     def follow(self, clusters: KnownClusters) -> None:
-        """Update the addresses to the current members. The user's addresses are preferred while none has been
-        removed."""
+        """Update the addresses to those of the current members, plus those that the user gave.
+
+        The user's addresses are tried first, unless some belong to removed members. Then only those are tried last.
+        """
         gone = clusters.former.intersection(self._given)
         self._addresses = [one for one in self._addresses if one not in clusters.former]
         for address in (*clusters.members, *self._given):
@@ -80,8 +82,7 @@ class Router:
                 resume()
 
     def choose(self, tried: Container[str], *, wants_leader: bool) -> str | None:
-        """Return the next address for a request that has already tried those in `tried`, or None if it has
-        tried all."""
+        """Return the address that a request should try next, or None if all addresses are in `tried`."""
         if wants_leader and self.leader is not None and self.leader not in tried:
             return self.leader
         untried = [address for address in self._addresses if address not in tried]
@@ -94,8 +95,7 @@ class Router:
         return None
 
     def is_pinned_follower(self, address: str) -> bool:
-        """Return whether a request is pinned to this address although it is not the leader, so no other node can
-        answer."""
+        """Return whether this node is not the leader, and a request in progress may be sent only to this node."""
         return address != self.leader and address in self.pinned.values()
 
     def others(self, address: str) -> list[str]:
@@ -103,15 +103,16 @@ class Router:
         return [other for other in self._addresses if other != address]
 
     def accept_leader_hint(self, address: str | None, *, by: str) -> None:
-        """Accept the hint of node `by` that `address` is the leader, unless the node names itself while denying it
-        leads."""
+        """Record that the node `by` has named `address` as the leader.
+
+        A hint that is missing, unusable or names `by` itself only tells the router that `by` is not the leader.
+        """
         if address is None or address == by or not self._learn(address):
             self._forget_leader(by)
         else:
             self.leader = address
 
     def _forget_leader(self, address: str) -> None:
-        """Stop treating the node at this address as the leader."""
         if self.leader == address:
             self.leader = None
 
@@ -120,8 +121,7 @@ class Router:
         self.near = {address for address in addresses if self._learn(address)}
 
     def failed(self, address: str) -> None:
-        """Record that the node at this address is unreachable or silent, so it counts neither as leader nor as
-        nearby."""
+        """Record that a node is unreachable or silent, and stop preferring it as the leader or as a nearby node."""
         self._forget_leader(address)
         self.near.discard(address)
 

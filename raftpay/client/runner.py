@@ -1,11 +1,11 @@
-"""The background thread of the blocking Client, which runs an AsyncClient's calls, and the ways to wait for it.
+"""The background thread in which the blocking Client runs an AsyncClient's calls, and the ways to wait for a call.
 
 A caller under gevent or eventlet waits in a way that lets other greenlets run. The rules are:
-1. No caller takes a lock. A signal handler or a finalizer could interrupt its holder, and a fork would copy it locked.
+1. Callers share no lock. A signal handler or a finalizer could interrupt its holder, and a fork would copy it locked.
 2. Every wait has a time limit, so a call ends even if the thread is stuck.
 3. During a fork the thread pauses between two callbacks. Otherwise OpenSSL's locks could stay locked in the child.
 4. A child process never touches or frees its parent's loop, because both share one epoll instance and the sockets.
-5. No thread runs while the interpreter is finalized, because it could crash a process whose payments were made.
+5. The thread ends before the interpreter shuts down. Otherwise it could crash a program that has succeeded.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ def new_waiter() -> Waiter:
     library = patched_by()
     if not library:
         return ThreadWaiter()
-    # A signal handler may run in the gevent or eventlet hub, which cannot yield, so there we block the thread.
+    # A signal handler may call us in the hub, the scheduler greenlet, which cannot yield. Block the thread then.
     current = sys.modules["greenlet"].getcurrent()
     if library == "gevent":
         return ThreadWaiter() if current is sys.modules["gevent"].get_hub() else _GeventWaiter()
@@ -92,7 +92,7 @@ class _EventletWaiter:
 
 
 CLOSE_TIMEOUT_S: Final = 5.0
-# The event loop enforces a call's deadline. If it has not done so after this grace period, the caller stops waiting.
+# The event loop enforces a call's deadline. If the loop is stuck, the caller gives up this long after the deadline.
 GRACE_S: Final = 2.0
 # How long a fork waits for the client threads to pause, and how long they wait for the fork to finish.
 FORK_TIMEOUT_S: Final = 1.0
@@ -117,7 +117,8 @@ class LoopRunner:
         self._process: Final = os.getpid()
         # The jobs that wait for the thread. A None in the queue tells the thread to exit.
         self._inbox: deque[_Job | None] = deque()
-        # The running thread holds this lock, and checks the inbox again after releasing it. Nobody ever blocks on it.
+        # Only the thread that holds this lock runs the event loop. It checks the inbox again after releasing the lock,
+        # so no job is missed. Nobody ever waits for the lock.
         self._claim = real_lock()
         self._thread_id = 0
         self._join: Join = lambda _: None
@@ -224,11 +225,10 @@ class LoopRunner:
             try:
                 job = self._inbox.popleft()
             except IndexError:
-                return  # A caller that could not start a thread has emptied the inbox.
+                return  # Another thread has just emptied the inbox, in `_refuse_all`.
             if job is None:
                 self._loop = None
-                # Stop in the next iteration, so that calls started just now take their first step before the
-                # connections close.
+                # Stop one loop iteration later, so that the calls that were just started begin to run first.
                 asyncio.get_running_loop().call_soon(self._stopping.set_result, None)
             else:
                 job.start()
@@ -279,7 +279,7 @@ class _CrossThreadCall(Generic[T]):
         try:
             raise self._error
         finally:
-            # Break the cycle through the traceback, which would keep a dropped client alive until the next collection.
+            # The error's traceback refers to this object. Break that cycle, so that an unused client is freed at once.
             self._error = None
 
 
@@ -301,12 +301,11 @@ class _ForkPause:
         self.begun.wake()
 
 
-# The runners whose thread is running. A forked child keeps its parent's runners here, so that it never frees their
-# loops.
+# The runners whose thread is running. In a forked child, this also keeps the parent's event loops from being freed.
 _running: Final[dict[LoopRunner, None]] = {}
-# The pauses in effect, by the id of the thread that is forking.
+# The jobs that are blocking client threads during a fork, by the id of the thread that forks.
 _fork_pauses: Final[dict[int, list[_ForkPause]]] = {}
-# Once our atexit handler has run, this holds the id of the thread that runs the atexit handlers.
+# Empty until the interpreter begins to exit. Then it has the id of the thread that runs the atexit handlers.
 _exiting: Final[set[int]] = set()
 
 

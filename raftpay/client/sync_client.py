@@ -135,8 +135,8 @@ class Client:
         weakref.finalize(self, _close_own, self._runners).atexit = False
 
     @classmethod
-    def from_env(cls, **options: Any) -> Self:  # Any: the other arguments of the constructor.
-        """Return a client of the cluster that the command line would use, as `AsyncClient.from_env` does."""
+    def from_env(cls, **options: Any) -> Self:
+        """Return a client of the cluster that the `raftpay` command would use, as `AsyncClient.from_env` does."""
         return cls(**arguments_from_env(options))
 
     def __enter__(self) -> Self:
@@ -290,7 +290,7 @@ class Client:
         return items_of(self.account_balances, query, how)
 
     def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
-        """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
+        """Yield all transfers that match the query. Unlike `query_transfers`, this continues past empty pages."""
         return items_of(self.query_transfers, query, how)
 
     def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
@@ -311,7 +311,7 @@ class Client:
         rewinds: bool = False,
         **how: Unpack[How],
     ) -> Iterator[Change]:
-        """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails."""
+        """Yield the ledger's events in order, and then wait for more. If a node fails, another one is used."""
         fetch = partial(self.changes_page, limit=limit, internal=internal, rewinds=rewinds, **how)
         return changes_of(fetch, after, follow=follow)
 
@@ -320,8 +320,7 @@ class Client:
     close_account = _transacting(AsyncClient.close_account)
 
     def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
-        """Return the summed balances of the accounts with an id prefix, as of one instant. Each request has a
-        deadline."""
+        """Return the summed balances of the accounts with a given id prefix, all as of the same instant."""
         aggregator, sheet = BalanceAggregator(query), None
         while sheet is None:
             part = self._run(
@@ -387,14 +386,17 @@ class Client:
         *,
         sent_before: bool,
     ) -> T:
-        """Run a write like `_run`, but keep its errors truthful if it never reaches the thread, or is interrupted."""
+        """Run a write on the client's thread, and track the ids of `events` that may have taken effect.
+
+        The AsyncClient cannot track them if the write never reaches the thread, or if the caller is interrupted.
+        """
         try:
             return self._run(call, deadline_s)
         except (NotCommitted, Rejected) as error:
             creation.check_not_in_doubt(error, events, sent_before=sent_before)
             raise
         except BaseException:
-            # The result is lost, for example to Ctrl-C, gevent.Timeout or a Celery time limit.
+            # The caller was interrupted (by Ctrl-C or gevent.Timeout, say), but the write may still take effect.
             creation.mark_in_doubt(events)
             raise
 

@@ -95,7 +95,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
     @overload
     def __getitem__(self, index: int) -> TransactionOutcome: ...
     @overload
-    def __getitem__(self, index: slice) -> list[Any]: ...  # Any is needed because lists are invariant.
+    def __getitem__(self, index: slice) -> list[Any]: ...
     def __getitem__(self, index: int | slice) -> TransactionOutcome | list[Any]:
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
@@ -143,7 +143,7 @@ def _encode_transactions(_kind: object, events: Sequence[Transaction]) -> list[E
 
 
 def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
-    """Encode transactions, splitting the list until each batch fits a request. `first` is their offset in the call."""
+    """Encode transactions as batches that each fit into a request. `first` is their offset in the caller's list."""
     try:
         encoded = encode_transactions(events)
         weight, flags = scan_transactions(encoded)
@@ -166,7 +166,7 @@ def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
 
 
 def closing_legs(transaction_id: str, *, account_id: str, credit_account: str) -> list[Transfer]:
-    """Return the legs that pay out an account's balance and close it. A frozen account refuses the unforced payout."""
+    """Return the legs that pay out an account's balance and close it. They fail if the account is frozen."""
     return [
         Transfer("", account_id, credit_account, None, flags=TAKE_REST),
         Transfer("", account_id, credit_account, 0, flags=PENDING | TransferFlag.CLOSING_DEBIT.value),
@@ -182,11 +182,13 @@ async def end_holds(
     *,
     sent_before: bool,
 ) -> TransactionOutcome:
-    """Post or void all open holds of a transaction.
+    """Post or void all open holds of an earlier transaction, the target.
 
-    `request` has a single leg, whose target is that transaction, and the leg is repeated for each open hold. A retry
-    finds no open hold, so it names all holds. If the first attempt had named fewer, a second attempt names exactly
-    those.
+    `request` has a single leg, which names the target. That leg is repeated for each open hold.
+
+    If this call is a retry, no hold is open any more, so it sends a leg for each of the target's holds. The original
+    call may have ended fewer holds. The ledger then answers `exists_with_different_legs`, and the call is sent once
+    more with exactly the original legs.
     """
     clock, (leg,) = asyncio.get_running_loop().time, request.legs
     ends_s = clock() + check_deadline(deadline_s)
@@ -198,8 +200,7 @@ async def end_holds(
         except (NotCommitted, Rejected) as error:
             creation.check_not_in_doubt(error, [request], sent_before=sent_before or is_taken)
             raise
-        # If the target is not a transaction, send the leg as it is. It then ends a hold with that id, or the ledger
-        # records its refusal.
+        # If no transaction has the target id, it may name a single hold. Send one leg, and let the ledger decide.
         legs = [_leg_for_hold(leg, hold) for hold in _holds(*found)] or [replace(leg, flags=leg.flags & ~FORCED)]
         event = replace(request, legs=legs)
         outcomes = await creation.create(
@@ -214,9 +215,9 @@ async def end_holds(
 
 
 def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None = None) -> Sequence[TransferRecord]:
-    """Choose the legs to post or void: the open holds, or else the holds that an earlier attempt has ended.
+    """Return the legs of `target` to post or void: its open holds, or else those that the attempt `earlier` ended.
 
-    If there are neither, return other legs, so that the ledger's refusal explains what is wrong.
+    If there are neither, return other legs of `target`, so that the ledger's refusal explains what is wrong.
     """
     legs, ended = target.legs if target else [], {leg.hold_id for leg in earlier.legs} if earlier else set()
     return (
@@ -228,6 +229,6 @@ def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None =
 
 
 def _leg_for_hold(leg: Transfer, hold: TransferRecord) -> Transfer:
-    # Never force a hold with a closing flag, because posting it would close its account permanently.
+    # Drop FORCED for a hold with a closing flag, because a forced post would close its account permanently.
     is_closing = hold.flags & (TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
     return replace(leg, target_id=hold.id, flags=leg.flags & ~FORCED if is_closing else leg.flags)

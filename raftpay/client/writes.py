@@ -107,7 +107,7 @@ class WriteMethods(ClientCore):
         wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
-        """Reserve an amount until it is captured or voided. It expires after `timeout_s` seconds, or never for 0."""
+        """Reserve an amount until it is captured or voided. It expires after `timeout_s` seconds; 0 means never."""
         transfer = Transfer.hold(id, debit_account, credit_account, amount, timeout_s=timeout_s, **details)
         return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
@@ -125,7 +125,10 @@ class WriteMethods(ClientCore):
         wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
-        """Pay all of a hold, or `amount` of it, under the new `id`. The rest is released, unless `keep_rest` is set."""
+        """Capture all of a hold, or `amount` of it. `id` is a new id for the capture itself.
+
+        The rest of the hold is released, unless `keep_rest` is set.
+        """
         transfer = Transfer.capture(id, hold_id, amount, keep_rest=keep_rest, **details)
         return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
@@ -141,7 +144,7 @@ class WriteMethods(ClientCore):
         wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
-        """Release what a hold still reserves, under the new `id`."""
+        """Release what a hold still reserves. `id` is a new id for the void itself."""
         transfer = Transfer.void(id, hold_id, **details)
         return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
@@ -158,7 +161,7 @@ class WriteMethods(ClientCore):
         wait_for_backup: bool = False,
         **details: Unpack[TransferDetails],
     ) -> Outcome[CreateTransferResult]:
-        """Send back all of a transfer or capture, or `amount` of it, under the new `id`."""
+        """Send back all of a transfer or capture, or `amount` of it. `id` is a new id for the refund itself."""
         transfer = Transfer.refund(id, transfer_id, amount, **details)
         return await self.create_transfer(
             transfer, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
@@ -318,10 +321,10 @@ class WriteMethods(ClientCore):
         deadline_s: float | None = None,
         sent_before: bool = False,
     ) -> TransactionOutcome:
-        """Pay an account's balance to `credit_account`, and close the account permanently. Needs the right `force`.
+        """Pay an account's balance to `credit_account`, and close the account permanently.
 
-        Both happen in one transaction, whose first leg is the payout. An overdrawn account, or one with open holds, is
-        refused.
+        Both happen in one transaction, whose first leg is the payout. The caller needs the access right "force". An
+        overdrawn account, or one with open holds, is refused.
         """
         legs = closing_legs(transaction_id, account_id=account_id, credit_account=credit_account)
         return await self.create_transaction(
@@ -331,7 +334,10 @@ class WriteMethods(ClientCore):
     async def update_account(
         self, account_id: str, metadata: Mapping[str, str | None], *, deadline_s: float | None = None
     ) -> Outcome[OperatorResult]:
-        """Set keys of an account's metadata; None removes a key, and other keys stay. Raises like `operate`."""
+        """Set keys of an account's metadata. A value of None removes its key, and keys not named are unchanged.
+
+        Like `operate`, this raises OutcomeUnknown instead of retrying a change that may have happened.
+        """
         pairs = dict(metadata) if isinstance(metadata, Mapping) else metadata
         return _operator_outcome(
             await self._ask(Operations.update_account, rows.AccountUpdate(account_id, pairs), deadline_s=deadline_s)
@@ -347,15 +353,17 @@ class WriteMethods(ClientCore):
     ) -> Outcome[OperatorResult]:
         """Freeze or unfreeze an account, or change its overdraft limit (minor units).
 
-        An action carries no id. So if it may have happened, the call is not retried but raises OutcomeUnknown at once,
-        because a retry could overtake a later action. Look up the account before you send the action again.
+        These actions have no id, so a retry could undo a later action. If the action may have happened, the call
+        therefore raises OutcomeUnknown at once. Look up the account before you send the action again.
         """
         request = rows.OperateRequest(action, account_id, overdraft_limit)
         return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
     async def set_unit(self, code: str, decimals: int, *, deadline_s: float | None = None) -> None:
-        """Record the decimals (0 to 18) of a unit such as USDC. Safe to repeat. Raises Rejected if they would
-        change."""
+        """Record the number of decimals (0 to 18) of a custom currency such as USDC. Safe to repeat.
+
+        Raises Rejected if a different number is already recorded for `code`.
+        """
         _, refusal = await self._ask(Operations.set_unit, rows.NewUnit(code, decimals), deadline_s=deadline_s)
         if refusal == SettingResult.CONFLICT:
             raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")

@@ -1,28 +1,27 @@
-"""Lets an armed standby promote itself when its primary has gone silent.
+"""Lets a standby promote itself when its primary has gone silent, if an operator has armed it to do so.
 
-Whether a standby is armed is recorded in the backup target, so it can be changed while all nodes are stopped:
+The arming record is kept in the backup target, so it can be changed while all nodes are stopped:
 
-    promotion-CLUSTER/NUMBER     the whole arming record; the highest number is in force
+    promotion-CLUSTER/NUMBER     one version of the arming record; the highest number is in force
 
-A change creates the next number, which only one writer can do. A standby's decision to promote itself is such a write
-too. So a pause, a disarming or a restore either comes first and prevents the decision, or comes second and learns of
-it.
+Each change creates the next number, which only one writer can do. The standby records its decision to promote itself in
+the same way. So a command that pauses or disarms it either comes first and prevents the decision, or comes second and
+sees the decision.
 
-The standby's leader decides to promote when all of these hold:
+The standby's leader decides to promote when all of these are true:
 
 1. Every leader of the primary has had a lease, so the primary stops even if it is only cut off.
-2. This node has read and written the target for the whole silence period and two leases, by its monotonic clock, and
-   has seen no new log entry. The age of the last block is no evidence, because after an outage of the target even a
-   healthy primary's last block is old.
-3. A running primary would have logged something, which it does once it has an account.
-4. This standby has no problem, the primary's clients could use it, and all its voters are up.
-5. No maintenance pause has been in force during that time.
-6. The target has accepted an object as large as the largest log block, both well before the end of the silence and at
-   its end. A nearly full target accepts small objects, while a healthy primary keeps retrying a block that does not
-   fit.
+2. This node has seen no new log entry for the silence period (at least two leases, by its monotonic clock), and could
+   read and write the target all that time. The age of the last block is no evidence, because after an outage of the
+   target even a healthy primary's last block is old.
+3. The ledger has an account. Without one, even a running primary logs nothing.
+4. This standby follows without errors, trusts the same CAs as the primary, and has all its voters up.
+5. No maintenance pause has been in force during the silence.
+6. The target has accepted an object as large as the largest log block, both partway through the silence and at its end.
+   Otherwise the primary might be healthy, and silent only because its next block does not fit into the target.
 
-The rest works like a promotion by an operator (standby.py), and any later leader finishes it. The arming record names
-the standby's bootstrap id, and a cluster takes over only once.
+The rest works like a promotion by an operator (standby.py), and any later leader finishes it. An arming is used only
+once, because it names the standby's bootstrap id, and a cluster takes over only once.
 """
 
 import asyncio
@@ -62,7 +61,7 @@ from raftpay.times import utc_text
 
 _NUMBER: Final = re.compile("[0-9]{10}")
 _ATTEMPTS_MAX: Final = 8
-# This text is short and has no control characters, because it is stored in the ledger and shown on terminals.
+# Text in the arming record is short and has no control characters, because it reaches the ledger and terminals.
 _Text = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z", max_length=300)]
 
 
@@ -74,21 +73,21 @@ class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     origin: int = 0
     # The standby promotes itself after the primary has been silent for this many seconds.
     silence_s: float = 0.0
-    # True if the standby admits writes as soon as it has promoted itself.
+    # True if the standby accepts payments right after promoting itself, without waiting for an operator.
     admits: bool = False
     # The name of the operator who armed the standby.
     by: _Text = ""
     # The recovery command that has disarmed the standby, or "".
     cancelled_by: _Text = ""
-    # The evidence on which the standby decided to take over, or "" until then. A decision is final.
+    # Why the standby has decided to take over, or "" if it has not. The decision cannot be undone.
     evidence: _Text = ""
     paused_until_ns: Nanoseconds = 0
     seal: str = ""
 
     def sealed(self, keys: BackupKeys) -> "ArmingState":
-        """Return a copy with an HMAC that proves that the standby wrote the record.
+        """Return a copy with an HMAC, made with the backup's decryption key, that proves that the standby wrote it.
 
-        Somebody who can only write to the target can therefore hold a standby back, but cannot arm it.
+        Without that key, somebody with write access to the target can prevent a promotion but cannot arm a standby.
         """
         if keys.identity is None:
             return self
@@ -117,12 +116,15 @@ class ArmingRecord:
         return number, self._get(number)
 
     def try_follow(self, number: int, new: ArmingState) -> bool:
-        """Write `new` as the record after `number`. Returns False if another writer has taken that place."""
+        """Write `new` as version `number + 1` of the record. Returns False if another writer was faster."""
         name, data = self._name(number + 1), _checked(msgspec.json.encode(new))
         return self._store.put_new(name, data) or self._store.get(name) == data
 
     def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
-        """Apply `changed` to the record atomically, and return the previous record. A damaged record means disarmed."""
+        """Replace the record with `changed(record)` atomically, and return the previous record.
+
+        A damaged record is treated as one that arms no standby.
+        """
         for _ in range(_ATTEMPTS_MAX):
             number = self._last()
             try:
@@ -134,7 +136,7 @@ class ArmingRecord:
         raise StorageError(f"{self._folder} in the backup target keeps changing. Try again")
 
     def cancel(self, by: str) -> ArmingState:
-        """Disarm the standby for a recovery, unless it has decided to take over. Returns the previous record."""
+        """Disarm the standby on behalf of the command `by`, unless it is taking over. Returns the previous record."""
         return self.change(lambda old: replace(old, cancelled_by=by) if old.standby and not old.evidence else old)
 
     def _name(self, number: int) -> str:
@@ -156,14 +158,13 @@ class ArmingRecord:
 
 
 def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
-    """Keep any standby from promoting itself before `until_ns`; 0 ends the pause. This needs no node and no key.
+    """Keep any standby from promoting itself before `until_ns`; 0 ends the pause. This works without nodes or keys.
 
     Returns a warning if a standby has already decided to take over, or else "". Raises StorageError and ConfigError.
     """
     places = [config.backup.target if config.backup else "", config.standby.source if config.standby else ""]
     urls = [url for url in dict.fromkeys(places) if url]
-    # Only targets that contain a backup count. An unmounted volume would accept the record, but no standby would see
-    # it.
+    # Skip targets without a backup. They may be unmounted volumes, where no standby would see the pause.
     stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]
     if urls and not stores:
         raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
@@ -188,21 +189,18 @@ _SMALL_PROBE_BYTES: Final = 32
 # While log entries arrive, the standby tests its write access only this often, because each test leaves a delete marker
 # in a versioned bucket.
 _BUSY_PROBE_INTERVAL_S: Final = 60.0
-# The first large test write comes after this fraction of the silence period. Even for the shortest period, that is
-# longer than the time between the log entries of an idle cluster.
+# After this fraction of the silence period, the standby tests that the target has room for a large block. An idle
+# primary logs often enough that it does not trigger this test, even with the shortest period.
 _LARGE_PROBE_SHARE: Final = 0.6
-# A standby that has not promoted itself after this many silence periods reports that it is held back, even if the
-# target happens to work at that moment.
+# If no log entry has arrived for this many silence periods and the standby has still not promoted itself, its status
+# blames the backup target, even if the target works at that moment.
 _OVERDUE_SILENCES: Final = 3
 
 OpenLedger = Callable[[str, bool, bool], None]
 
 
 class AutoPromoter:
-    """Watches for the primary's silence on the leader of an armed standby, and promotes the standby.
-
-    It runs on the event loop.
-    """
+    """Promotes an armed standby once its primary has been silent long enough. It runs on the leader's event loop."""
 
     def __init__(
         self, replica: Replica, cluster_id: str, following: StandbyFollower, environment: BackupEnvironment
@@ -212,22 +210,22 @@ class AutoPromoter:
         self._now_s = asyncio.get_running_loop().time
         # The arming record, its number and the primary's leases, as they were last read in the Raft term `_term`.
         self._number, self._arming, self._leases_s, self._term = 0, ArmingState(), list[float](), 0
-        # `_writing` measures how long the target has accepted writes, with the same arming record, no new entry and no
-        # pause. `_waits_for` says why a promotion that was decided has not finished.
+        # `_writing` measures how long test writes to the target have succeeded. A new log entry, a pause or a change of
+        # the arming record resets it. `_waits_for` says why a promotion that was decided has not finished.
         self._writing, self._waits_for = SilenceTimer(self._now_s, environment.lease_clock().now_s), ""
-        # `_index` is the primary's last entry as of the previous round. `_silent_since_s` is when the silence would
-        # have begun to count if the target had worked throughout.
+        # `_index` is the primary's last log entry as of the previous round. `_silent_since_s` is when the primary's
+        # silence began; unlike the timers, it is not reset when the target fails.
         self._index, self._silent_since_s = 0, math.inf
         self._last_probe_s = -math.inf
-        # These record whether a large test write has succeeded during this silence, and why the last such write failed.
+        # Whether a large test write has succeeded since the primary went silent, and the error if the last one failed.
         self._had_space, self._space_problem = False, ""
         self._worker = StoreWorker(replica, environment.threads)
 
     def start(self, open_ledger: OpenLedger) -> None:
         """Start watching the primary.
 
-        `open_ledger` proposes opening this ledger. Its arguments are the evidence, whether to admit writes, and whether
-        nothing was lost.
+        A promotion ends by calling `open_ledger` with the reason for it, whether to accept payments at once, and
+        whether this ledger has all of the primary's entries.
         """
         one_round = partial(self._round, open_ledger)
         self._worker.begin(self._worker.repeat("the standby could not promote itself", one_round, self._rest))
@@ -333,7 +331,7 @@ class AutoPromoter:
     def _pause(self) -> str:
         """Return a description of the maintenance pause that is in force, or "".
 
-        A pause comes from the arming record or from the primary's log. Its end is judged by a majority of the clocks.
+        A pause is set in the arming record or in the primary's log. It ends by the majority of the nodes' clocks.
         """
         logged = pause_of(self._replica)
         until_ns = max(self._arming.paused_until_ns, 0 if logged is None else logged.until_ns)
@@ -343,7 +341,7 @@ class AutoPromoter:
         return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
 
     def _target_problem(self) -> str:
-        """Return why problems with the backup target keep the primary's silence from counting, or ""."""
+        """Return a message if a slow or failing backup target delays the promotion, or ""."""
         is_slow = self._writing.is_too_slow or self._following.silence.is_too_slow
         if (
             why := self._space_problem
@@ -407,7 +405,7 @@ class AutoPromoter:
             await self._finish(open_ledger)
 
     async def _confirm_silence(self) -> bool:
-        """Make a large test write if one is due, and return whether to promote now. Raises StorageError."""
+        """Return whether to promote now. If due, first test that the target has room. Raises StorageError."""
         if self._silent_s() < _LARGE_PROBE_SHARE * self._silence_s():
             self._had_space = False
         elif not self._had_space:
@@ -436,7 +434,7 @@ class AutoPromoter:
             )
             raise StorageError(self._space_problem) from error
         if self._space_problem:
-            # Space may have been freed only a moment ago, so the count restarts to give the primary time to use it.
+            # The target was full until now. Restart the silence timer, so that a live primary has time to write again.
             self._space_problem = ""
             self._writing.end()
 
@@ -462,10 +460,10 @@ class AutoPromoter:
             open_ledger(self._arming.evidence, self._arming.admits, is_complete)
 
     async def _late_leader(self) -> str:
-        """Return why the ledger must stay closed if a primary leader without a lease has appeared, or "".
+        """Return why this ledger must stay closed if the primary now has a leader without a lease, or "".
 
-        Such a leader may have started between the decision and the claim. Only its closing entry proves that it has
-        stopped.
+        Such a leader may have started after the decision to promote, but before the takeover was recorded. It has no
+        lease to wait out, so only the log entry that closes its ledger proves that it has stopped.
         """
         self._leases_s, origin = await self._worker.run(self._read_leases), self._replica.machine.epoch.origin
         if not self._no_lease() or (origin is not None and origin.successor):
@@ -494,7 +492,7 @@ class AutoPromoter:
     def _write(self, size_bytes: int) -> None:
         """Test that the target accepts a write of this size.
 
-        A full or read-only target answers every read, but makes a healthy primary look silent.
+        Reading is not enough: if the target is full or read-only, even a healthy primary stops writing to it.
         """
         store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.bootstrap_id:x}")
         # Random bytes need their full size even where the target compresses or deduplicates.

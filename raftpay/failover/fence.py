@@ -1,17 +1,16 @@
 """Fences a cluster: keeps its leader from acknowledging payments that the cluster's successor will not have.
 
-1. After a start, a node acknowledges nothing until the backup target has shown no successor
-   (backup/takeover_records.py), and no log other than the node's own (backup/log_shipper.py).
+1. After a start, a node acknowledges nothing until it has seen that the backup target names no successor
+   (backup/takeover_records.py), and that the target's log matches its own (backup/log_shipper.py).
 2. A leader polls the target every second. Once a successor is recorded, the leader acknowledges nothing more, and
    closes its ledger with a last entry, which is backed up like any other.
 3. Without a lease, a poll that fails or hangs does not stop payments.
-4. With a lease, the leader acknowledges only within one lease after a poll that showed its lease and no successor, and
-   within one lease after the last moment at which everything acknowledged was in the target. A successor that accepts a
-   loss waits that long. So the two clusters never acknowledge at the same time, and the successor lacks at most the
-   payments of one lease.
-5. A member whose cluster file has no [backup] has no fence, and leads as soon as the other members lose the target.
-   They write `lease-0` on its behalf, which keeps a standby from promoting itself.
-6. The age of a poll is measured by the lease clock, so a lease also runs out while the machine is suspended.
+4. With a lease of N seconds, the leader acknowledges only if two things were true within the last N seconds: a poll
+   showed its lease and no successor, and the target had everything acknowledged so far. A successor that accepts a loss
+   waits N seconds. So the two clusters never acknowledge at once, and at most N seconds of payments are lost.
+5. A member whose cluster file has no [backup] is not fenced, and becomes leader when the others cannot reach the
+   target. The others therefore record `lease-0` ("no lease"), which keeps a standby from promoting itself.
+6. Leases use a clock that keeps counting while the machine is suspended.
 """
 
 import asyncio
@@ -39,8 +38,8 @@ logger = logging.getLogger("raftpay.node")
 _INTERVAL_S: Final = 1.0
 # The target is polled at least this many times per lease, so that one slow answer does not stop payments.
 _LOOKS: Final = 4
-# These two limits apply without a lease. A leader that has not polled the target for `_FRESH_S`, because it is new or
-# was paused, polls before it acknowledges. It waits at most `_ANSWER_S` for the answer.
+# Without a lease, a leader polls the target before it acknowledges if its last poll is older than `_FRESH_S`, as after
+# an election or a pause. It waits at most `_ANSWER_S` for the answer.
 _FRESH_S: Final = 5.0
 _ANSWER_S: Final = 2.0
 # A new leader gets this long to reach the target before its inability to acknowledge is reported as a problem.
@@ -58,13 +57,13 @@ class Fence:
         self._raft, self._machine = target.replica.raft, target.replica.machine
         self._lease_s = target.config.lease_s
         self._now_s, self._lease_now_s = asyncio.get_running_loop().time, target.lease_now_s
-        # With a lease, `_looked_s` is when the last successful poll began. Without a lease, it is when the last poll
-        # ended, provided that any poll has succeeded. It uses the lease clock. `_looking_s` is when the current poll
-        # began, by the monotonic clock.
+        # `_looked_s` is the time of the last poll, by the lease clock: with a lease, the start of the last successful
+        # poll; without one, the end of the last poll, once any has succeeded. `_looking_s` is the start of the poll in
+        # progress, by the monotonic clock.
         self._looked_s, self._looking_s = -math.inf, math.inf
         # The Raft term of the last poll, and the monotonic time of the first poll in that term.
         self._term, self._term_s = 0, math.inf
-        # The successor's bootstrap id, once it is seen. `is_over` is true then, even if the record is damaged.
+        # `is_over` is true once the target names a successor. `_successor` is its bootstrap id, or 0 if unreadable.
         self._successor, self.is_over = 0, False
         self._worker = StoreWorker(target.replica, target.environment.threads)
 
@@ -94,7 +93,10 @@ class Fence:
         return ClusterLease(self._lease_s, left_s)
 
     async def wait_until_backed_up(self, index: int) -> None:
-        """Return once every successor will find the log up to the applied entry `index`. Raises StorageError."""
+        """Wait until the backup has the applied entry `index`, and check that no other cluster has taken over.
+
+        Any later successor will then have that entry. Raises StorageError.
+        """
         target = self._target
 
         def look() -> None:
@@ -127,7 +129,7 @@ class Fence:
 
     @property
     def refusal(self) -> str:
-        """Return why this leader may not acknowledge writes and what to do, or "" if it may or is still finding out."""
+        """Return why this leader must refuse writes, with advice. Returns "" if it need not, or cannot tell yet."""
         if self.may_acknowledge():
             return ""
         if self.is_over:
@@ -152,9 +154,10 @@ class Fence:
         return self._raft.role == "leader" and self._machine.epoch.is_open
 
     def _is_due(self) -> bool:
-        """Return whether to poll the target. A follower polls once, so that it can lead later if the target is down.
+        """Return whether to poll the target for a successor, which the leader of an open ledger always does.
 
-        It also polls while an entry is held back, because a synchronous ledger never applies its closing entry.
+        A follower polls once, so that it can lead later even if the target is down then. It also polls while an entry
+        waits for the synchronous backup: after a takeover, the entry that closes the ledger waits forever.
         """
         is_due = self._leads() or not self.has_looked or self._raft.gate.is_holding
         return self._target.is_used and self._machine.epoch.is_open and is_due
@@ -202,7 +205,7 @@ class Fence:
             log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._successor:x}")
 
     async def _make_way(self, interval_s: float) -> None:
-        """Give up leadership while this node cannot reach the target, because another node may be able to.
+        """Give up leadership while this node cannot reach the target, because another node may still reach it.
 
         This runs as a separate task, because a poll may hang.
         """
@@ -212,16 +215,16 @@ class Fence:
                 self._raft.cannot_serve("the backup target is out of reach")
 
 
-# Withdrawing a lease is retried at this interval, which is far shorter than any standby's silence period.
+# A failed `withdraw_lease` is retried at this interval, long before any standby would promote itself.
 _WITHDRAW_INTERVAL_S: Final = 5.0
 
 
 def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
     """Withdraw this cluster's lease from a backup target that the cluster file no longer names.
 
-    The cluster would not see a successor there, and an armed standby would take its silence for a disaster, so both
-    would take payments. The node therefore writes `lease-0`, which holds any standby back, and retries until that
-    target answers. Returns the worker that does this, which must be stopped with the node.
+    The cluster no longer writes to that target or polls it. A standby that follows it would promote itself unnoticed,
+    and both clusters would take payments. To prevent that, the node records `lease-0` ("no lease") there, and retries
+    until the target answers. Returns the worker that does this, which must be stopped with the node.
     """
     worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
 

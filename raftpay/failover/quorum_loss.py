@@ -45,16 +45,16 @@ from raftpay.storage.snapshots import SnapshotStore
 
 
 class Survivor(Struct, frozen=True, kw_only=True):
-    """Describes one surviving data directory. Two surveys of an unchanged directory give equal values."""
+    """Describes one surviving data directory. The description stays the same as long as the directory does."""
 
     path: str
     node: str
-    # The incarnation number and the current term, from the directory's Raft hard state.
+    # From the directory's Raft hard state: a random number that identifies this disk, and the current term.
     incarnation: int
     term: int
     last_index: int
     last_term: int
-    # This directory knows that every entry up to this index is committed.
+    # The node had recorded that every entry up to this index is committed.
     committed_index: int
 
 
@@ -74,8 +74,7 @@ class DiskSurvey(Struct, frozen=True, kw_only=True):
 
     @property
     def has_majority(self) -> bool:
-        """Return whether these disks could elect a leader. A disk counts only if the member list has its
-        incarnation."""
+        """Return whether these disks could elect a leader. Only disks that the member list knows count."""
         known = {(survivor.node, survivor.incarnation) for survivor in self.survivors}
         all_voters = voters(self.members)
         return 2 * sum((name, self.members[name].incarnation) in known for name in all_voters) > len(all_voters)
@@ -112,8 +111,8 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
 
 def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
     """Return the log to recover from, and the highest index that any of the logs knows to be committed."""
-    # A log that has the last known committed entry has all earlier entries too. Among such logs, the highest last term
-    # and then the highest index wins, as in an election (Raft paper 5.4.1).
+    # Only logs that have the highest entry known to be committed qualify; they have all earlier entries too. Among
+    # them, the highest last term and then the highest index wins, as in an election (Raft paper 5.4.1).
     proof = max(logs, key=lambda log: log.journal.committed_index).journal
     committed = proof.committed_index, proof.term_at(proof.committed_index)
     able = [log for log in logs if holds_entry(log.journal, *committed)]
@@ -162,8 +161,8 @@ def _describe(path: Path, log: RaftLog) -> Survivor:
 def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | None = None) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger of the best surviving disk in memory, up to its last log entry or to `to_index`.
 
-    The ledger is complete up to the last transfer that is known to be committed; later transfers are in doubt. Raises
-    Rejected if the disk cannot go back to `to_index`, and also CorruptionError and FormatVersionError.
+    Transfers after the last one known to be committed are included, but are in doubt. Raises Rejected if the disk
+    cannot be replayed to exactly `to_index`. Also raises CorruptionError and FormatVersionError.
     """
     options = ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
     best = found.best
@@ -201,9 +200,9 @@ def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | N
 
 
 def _last_transfer_time(ledger: Ledger) -> int:
-    """Return the timestamp of the newest transfer, or 0 if there is none.
+    """Return the timestamp of the newest transfer, or 0 if there is none. Every later transfer has a later timestamp.
 
-    Later transfers have later timestamps. The ledger's own time would not do, because an import may be dated before it.
+    `ledger.time` gives no such guarantee, because an imported transfer can be dated before it.
     """
     newest = pages(ledger.query_transfers, TransferQuery(limit=1, newest_first=True))
     return next((records[0].timestamp for records in newest if records), 0)
@@ -245,7 +244,7 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     found: DiskSurvey
     # The digest of the ledger that the recovery would start from.
     digest: str
-    # Nothing that was acknowledged up to this ledger time is missing from the recovered ledger.
+    # The recovered ledger has every write that was acknowledged up to this ledger time.
     complete_until: int
     # The recovered transfers after `complete_until`, which may or may not have been committed.
     doubtful: list[TransferRecord]
@@ -298,7 +297,7 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
 
 
 def _applies_next(state: RebuiltLedger) -> bool:
-    """Return whether the next log entry can be applied. This changes the ledger, so do not use it afterwards."""
+    """Try to apply the next log entry, and return whether that worked. Do not use `state` afterwards."""
     try:
         apply_entry(
             next(entries_between(state.replica.journal, state.index + 1, state.index + 1)), state.replica.machine
@@ -311,8 +310,7 @@ def _applies_next(state: RebuiltLedger) -> bool:
 def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
     """Compare the surviving disks with the backup at the URL `target`.
 
-    An encrypted backup needs `identity` only if it ends in the part of the log that the disks do not know to be
-    committed.
+    The decryption key `identity` is needed only if the backup has entries that the disks do not know to be committed.
     """
     try:
         backups = open_backups(target, identity)
@@ -330,9 +328,9 @@ def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_in
 
 
 def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
-    """Return the checks of the backup targets that may have payments which the surviving disks lack.
+    """Return the checks of those backup targets that may have payments which the surviving disks lack.
 
-    An empty target may be an unmounted volume. It is accepted as a new target only if another target has the backup.
+    A target without a backup is included, because it may be an unmounted volume, unless another target has the backup.
     """
     is_found = any(check.reach not in (BackupReach.ABSENT, BackupReach.UNKNOWN) for check in checks)
     harmless = (BackupReach.COVERED, BackupReach.ABSENT) if is_found else (BackupReach.COVERED,)
@@ -347,7 +345,7 @@ def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory)
         return BackupReach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
     if history.cut_off or history.damage:
         return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
-    # A deposed leader's log may be longer than the backup and still lack committed entries, so the terms are compared.
+    # Compare the terms too: a deposed leader's log can be longer than the backup and still lack committed entries.
     if end > found.committed_index and not has_entry(best, end, _last_term(backups, history)):
         return BackupReach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
     return BackupReach.COVERED, f"it ends with log entry {end:,}, which the disks have"

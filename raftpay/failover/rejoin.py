@@ -1,8 +1,9 @@
 """Performs one node's part in `raftpay standby rejoin`, which turns a replaced cluster into the new standby.
 
-admin/rejoin.py directs the steps. Each node restores the live ledger next to its old data, up to the same entry and
-with the same members, so all nodes get the same new bootstrap id. Before every step, the node itself checks that it
-does not hold the live ledger. The evidence is the record of a successor, which is final, so no race can invalidate it.
+admin/rejoin.py directs the steps. Each node restores the live cluster's backup next to its old data, up to the same
+entry and with the same members, so all nodes get the same new bootstrap id. Before every step, the node checks that it
+does not have the live ledger. It relies on the takeovers recorded in the backup target, which are final, so the check
+cannot go stale.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ _HELD: Final = (
     "this file first. To keep the way back, restore this standby with the old release instead"
 )
 _SIZES: Final = WindowSizes()
-# A node replies after this long even if the step is unfinished. The step continues, and the caller asks again.
+# A node answers a rejoin request after at most this long. Unfinished work continues, and the caller asks again.
 _ANSWER_S: Final = 2.0
 
 
@@ -64,9 +65,9 @@ class NodeRejoin:
         await self._worker.stop()
 
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
-        """Start or await a rejoin step, and return the node's state, or None while a step is still running.
+        """Run or await the requested phase of the rejoin. Returns the node's state, or None while work is under way.
 
-        Raises Rejected if the step is not possible, and NotCommitted if it may succeed later.
+        Raises Rejected if the phase is not possible, and NotCommitted if it may succeed later.
         """
         if self.restart.done():
             return None
@@ -175,7 +176,7 @@ class NodeRejoin:
         self._swap.complete(bootstrap_id(asked.members))
 
     def _commit(self, asked: Rejoin) -> bool:
-        """Commit this node to its new data, and return whether the node must restart."""
+        """Decide irrevocably to use the restored data, and return whether the node must restart for that."""
         if self._raft.bootstrap_id != asked.founding_id and self._swap.ready == asked.founding_id != 0:
             self._swap.decide()
         elif self._raft.bootstrap_id in (0, asked.founding_id):
@@ -190,8 +191,7 @@ class NodeRejoin:
         return True
 
     def _note(self, disk: RealDisk, asked: Rejoin) -> BackupRepository:
-        """Record on `disk` which backup to follow and its key, unless the cluster file names it. Returns that
-        backup."""
+        """Open the backup to follow. Unless the cluster file has [standby], save its URL and key on `disk`."""
         if self._config.standby is not None:
             return open_backups(self._source, self._config.standby.key)
         assert self._config.backup is not None

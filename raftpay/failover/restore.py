@@ -48,7 +48,7 @@ def preview(
     sizes: WindowSizes,
     on_damage: Callable[[str], None] | None = None,
 ) -> RestoreSummary:
-    """Rebuild a ledger from a backup and summarize it, without restoring it. `rebuild_ledger` explains `on_damage`."""
+    """Rebuild a ledger from a backup and summarize it, without writing to any data directory."""
     with rebuild_ledger(backups, recipe, None, sizes, on_damage=on_damage) as state:
         return _described(state, now_ns)
 
@@ -88,12 +88,12 @@ def restore_into(
     point: str = "",
     is_recovered: bool = False,
 ) -> RestoreSummary:
-    """Write a rebuilt ledger into the data directories of all nodes in the cluster file, which must be empty.
+    """Write a rebuilt ledger into the empty data directories of all nodes in the cluster file.
 
     `rebuilding` yields the ledger, and is entered only after the directories are known to be empty. `point` is the
-    command-line option that chose an earlier point in time, or ""; `raftpay reconcile` reads it later. `is_recovered`
-    means that the ledger comes from surviving disks, and such a ledger never becomes a standby. Raises
-    DataDirectoryError if a directory is not empty, and Rejected if the ledger has another cluster id.
+    command-line option that chose an earlier point in time, or "". It is saved for `raftpay reconcile`. `is_recovered`
+    marks a ledger from surviving disks, which never becomes a standby. Raises DataDirectoryError if a directory is not
+    empty, and Rejected if the ledger has another cluster id.
     """
     if config.cluster_id != cluster_id:
         raise Rejected(
@@ -120,15 +120,15 @@ def restore_into(
 
 
 def first_members(config: ClusterConfig) -> dict[str, Member]:
-    """Return the initial member list of a restored cluster: the nodes of the cluster file, with new incarnations."""
+    """Return the first member list of a restored cluster: the nodes of the cluster file, each with a new disk id."""
     return {
         node.name: Member(
             node.peer,
             node.client,
             is_voter=not node.spare,
             is_spare=node.spare,
-            # With spares, zones are stored in the member list, because a rejoining node's own cluster file may not list
-            # this node.
+            # Choosing a spare depends on zones. The member list stores them, because the cluster file of a node that
+            # rejoins later may not list this node.
             zone=node.zone if config.spares else "",
             incarnation=draw_incarnation(),
             command_version=COMMAND_VERSION,
@@ -147,18 +147,18 @@ def fill_disks(
 ) -> None:
     """Write the ledger to the empty disks of all members, as the first snapshot of a cluster with a new bootstrap id.
 
-    `is_copy` makes a test copy, which never backs up, follows or takes over, whatever its cluster file says. Raises
-    Rejected if the ledger has no log entries yet.
+    `is_copy` makes a test copy, which never writes backups, follows a primary or takes over, whatever its cluster file
+    says. Raises Rejected if the ledger has no log entries yet.
     """
     if state.index <= BOOTSTRAP_INDEX:
-        # A node that loses its disk also starts at the first index. It would receive the later log entries, but never
-        # the snapshot that holds the new epoch.
+        # A snapshot at the first index would never be sent to a node that lost its disk, because such a node starts at
+        # that index too. The node would then not learn that the ledger was restored.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
     new_id = bootstrap_id(encode_members(members))
     machine, end = state.replica.machine, state.replica.ledger.changes.end
     machine.epoch = machine.epoch.restored(
         state.bootstrap_id,
-        # A standby keeps its primary's lineage, because it follows that ledger and has lost nothing.
+        # The lineage id changes whenever payments may have been lost. A standby has lost none, so it keeps the id.
         lineage=machine.epoch.lineage if is_standby and not is_copy else new_id,
         index=state.index,
         time=state.complete_until,

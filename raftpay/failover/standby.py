@@ -40,23 +40,22 @@ from raftpay.storage.background import pause
 from raftpay.storage.journal import Entry
 
 GAP_S: Final = 5.0
-# A gap this long always resets the timer. One check makes about six requests, and S3 gets four seconds for each.
+# A gap this long between two checks always resets `SilenceTimer`. It allows for six S3 requests of four seconds each.
 SLOW_GAP_S: Final = 30.0
 
 
 class SilenceTimer:
-    """Measures how long a condition has held without a break, from checks of the backup target that repeat every
-    second.
+    """Measures how long the primary has been silent, from checks of the backup target that repeat every second.
 
-    The time runs from the end of the first successful check to the start of the latest check. A target that hangs gives
-    no error, and neither does a frozen machine. But a target that is always slow must not prevent a promotion forever.
-    So:
+    The time runs from the end of the first successful check to the start of the latest one. A long gap between checks
+    is no evidence of silence, because the target may have hung or this machine may have been frozen. But a target that
+    is always slow must not prevent a promotion forever. So:
 
     1. The count restarts after a gap of GAP_S between two successful checks.
     2. From then on, gaps of up to twice that gap are tolerated, but never a gap of SLOW_GAP_S.
     3. No gap adds more than GAP_S to the count, because a slow target delays the primary's log too.
 
-    Gaps are measured by the lease clock, which may run ahead. Time is counted by the monotonic clock, which may lag.
+    To err on the safe side, gaps use the lease clock, which may run ahead, and the count uses the monotonic clock.
     """
 
     def __init__(self, monotonic_s: Callable[[], float], lease_now_s: Callable[[], float]) -> None:
@@ -69,7 +68,7 @@ class SilenceTimer:
 
     @property
     def length_s(self) -> float:
-        """Return how many seconds the condition has held, or zero if the next check is overdue."""
+        """Return the seconds of silence counted so far, or zero if the next check is overdue."""
         return self._counted_s if self._gap_s() < self._gap_limit_s else 0.0
 
     @property
@@ -93,7 +92,7 @@ class SilenceTimer:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Exclude slow work inside this context from the timer: its duration neither counts nor makes a gap."""
+        """Stop the timer during this context: the time neither counts as silence nor as a gap between checks."""
         began_s = self._monotonic_s()
         yield
         took_s = self._monotonic_s() - began_s
@@ -136,11 +135,11 @@ class StandbyFollower:
         self._time_ns, self._problem, self._complete_s = 0, "", 0.0
         # The names of the log blocks that could not be read.
         self._damaged: set[str] = set()
-        # An index in the primary's log, and that log's chain hash after the entry.
+        # The index of the last primary entry that this node has copied, and the primary log's chain hash after it.
         self._link = 0, UNKNOWN_LINK
         # The time since which this node has known that its cluster is the primary's successor, or None.
         self._claimed_s: float | None = None
-        # What the primary had promised in the target when the claim was last checked, and the name of that place.
+        # The primary's leases and synchronous-backup markers as last read, and the hash of the target's location.
         self._promises, self._place = Promises([], []), ""
         self._backups: BackupRepository | None = None
         self._worker = StoreWorker(replica, environment.threads)
@@ -193,7 +192,7 @@ class StandbyFollower:
     def _has_taken_over(self) -> bool:
         """Return whether following is over: this ledger was opened, has a successor of its own, or is a test copy.
 
-        An empty disk has an open ledger too until it is filled, so an open ledger counts only if it has an origin.
+        An open ledger counts only if it was restored from another, because a node with an empty disk has one too.
         """
         epoch = self._replica.machine.epoch
         return epoch.is_copy or epoch.successor != 0 or (epoch.is_open and epoch.origin is not None)
@@ -205,8 +204,8 @@ class StandbyFollower:
     async def take_over(self, *, accepts_loss: bool) -> bool:
         """Record this cluster as the primary's successor, which makes the primary close its ledger.
 
-        Returns once this ledger may be opened: it has all of the primary's entries or, with `accepts_loss`, all that
-        were backed up. The result says whether it is known to have everything that the primary has applied.
+        Returns once this ledger can be opened: when it has all of the primary's entries or, with `accepts_loss`, all
+        that were backed up. The result is True if it is known to have everything that the primary has applied.
 
         Raises NotCommitted if nothing was changed, and Rejected if the primary has another successor. Raises
         OutcomeUnknown while the takeover is in progress; call again then.
@@ -217,8 +216,7 @@ class StandbyFollower:
         has_all = epoch.origin is not None and epoch.origin.successor == own
         if self._has_stopped and not has_all:
             raise Rejected(f"this standby has stopped following: {self._problem}")
-        # An objection only prevents a new claim. An earlier claim is final, whatever has happened to this standby
-        # since.
+        # An objection only keeps this standby from starting a takeover. One that is recorded already must go on.
         objection = self._objection(accepts_loss=accepts_loss)
         claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
         try:
@@ -237,9 +235,9 @@ class StandbyFollower:
             raise NotCommitted(objection)
         if self._claimed_s is None:
             self._claimed_s = self._now_s()
-        # The wait for the primary's lease must never be too short, so it uses the monotonic clock and not the lease
-        # clock. An event loop reads that clock once per iteration, so the wait may seem to begin a moment early.
-        # A synchronous primary acknowledges no write after the claim, but it answers reads until its lease ends.
+        # Wait out the lease even of a synchronous primary: it acknowledges no more writes, but still answers reads. The
+        # wait uses the monotonic clock, because the lease clock may run ahead and cut it short. The event loop reads
+        # its clock once per iteration, so the wait may seem to begin a moment early.
         if self._is_primary_synchronous() and self._complete_s > self._claimed_s + lease_s:
             return True
         if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
@@ -250,7 +248,7 @@ class StandbyFollower:
         raise OutcomeUnknown(f"the other cluster was told to close its ledger, and {why}")
 
     def _is_primary_synchronous(self) -> bool:
-        """Return whether the primary can apply the entry after the last one here only once it is in this target."""
+        """Return whether the primary must store its next entry in this target before it can apply that entry."""
         return self._promises.is_synchronous(self._replica.machine.origin_synchronous_term, self._place)
 
     def _objection(self, *, accepts_loss: bool) -> str:
@@ -273,9 +271,9 @@ class StandbyFollower:
         return self._backups
 
     def _claim(self, bootstrap_id: int, own: int, *, is_ready: bool) -> tuple[int, float, Promises, str]:
-        """Claim the succession if `is_ready`.
+        """Record this cluster as the primary's successor if `is_ready`, and read the primary's records in the target.
 
-        Returns the primary's latest successor (or 0), its longest lease, its promises, and the target's place.
+        Returns the latest successor (or 0), the longest lease, the `Promises`, and the hash of the target's location.
         """
         backups = self._open()
         if is_ready and self._claimed_s is None:
@@ -302,8 +300,7 @@ class StandbyFollower:
         self._has_stopped = True
 
     def _note_silence(self, index: int) -> None:
-        """Update the silence timer after a round. `index` is how far the primary's log was applied before that
-        round."""
+        """Update the silence timer after an attempt to catch up. `index` is the primary's last entry before it."""
         is_complete = self._complete_s == self._round_s
         if not is_complete or index != self._replica.machine.epoch.index:
             self.silence.end()
@@ -376,13 +373,14 @@ class StandbyFollower:
         if epoch.origin is None:
             raise StorageError("this ledger began empty, and follows no other: a standby begins with `raftpay restore`")
         log = backups.log(self._cluster_id, epoch.origin_id)
-        # Format 1 blocks are listed too if the log looks stale, because a node of the previous release may be shipping
-        # now. They are also listed during a takeover, because a successor must not miss any entry.
+        # Also list blocks of the old format 1 if the log looks stale, because a node of the previous release may be
+        # writing them. Do so during a takeover too, because a successor must not miss any entry.
         is_chained = self._claimed_s is None and self._age_s() <= _AGE_S_MAX
         blocks = log.since(epoch.index, PAGE_NAMES, is_chained=is_chained)
         if len(blocks) >= PAGE_NAMES and not contiguous_blocks(blocks, epoch.index):
             blocks = log.since(epoch.index)
-        # The tail matters only to a successor. The entry that begins the mode may itself be in the tail alone.
+        # The small blocks of a synchronous backup are read only during a takeover. The target's markers are checked
+        # too, because the entry that made the backup synchronous may itself exist only in such a block.
         is_claimed = self._claimed_s is not None
         has_tail = is_claimed and bool(self._promises.markers or self._replica.machine.origin_synchronous_term)
         if has_tail and len(blocks) < PAGE_NAMES:

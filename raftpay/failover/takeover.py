@@ -1,8 +1,8 @@
-"""Makes a restored cluster the successor of the cluster that last had its ledger, which closes that one permanently.
+"""Lets a restored cluster take over the ledger, which permanently closes the old cluster that ran it last.
 
-A test restore with production's cluster file looks just like a recovery, so silence alone is not enough. The old
-cluster must have backed up nothing for half a minute. In addition, either its hosts must show that its nodes are down,
-or the operator must name its bootstrap id.
+The old cluster must have backed up nothing for half a minute. That alone is not enough, because a test restore with
+production's cluster file could close production during a short outage. So the old cluster's hosts must also confirm
+that its nodes are down, or the operator must name its bootstrap id.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.protocol import Predecessor
 from raftpay.storage.marker_files import has_synchronous_origin, read_origin_nodes
 
-# The old cluster must have backed up nothing for this long. Even an idle cluster logs an entry every ten seconds.
+# A takeover waits until the old cluster has backed up nothing for this long. An idle cluster logs every ten seconds.
 _SILENCE_S: Final = 30.0
 _TEST_ADVICE: Final = "If this is a test, stop these nodes and use `raftpay restore --copy`"
 
@@ -40,7 +40,7 @@ class Takeover:
     def __init__(self, target: BackupTarget) -> None:
         self._target, self._raft, self._machine = target, target.replica.raft, target.replica.machine
         self._now_s = asyncio.get_running_loop().time
-        # The time of the old cluster's last backup, and the monotonic time at which this node first saw that backup.
+        # The timestamp of the old cluster's latest backup, and the monotonic time at which this node first saw it.
         self._seen = -1, 0.0
         # The time since which this node has known that its own cluster is the successor, or None.
         self._claimed_s: float | None = None
@@ -50,13 +50,13 @@ class Takeover:
         await self._worker.stop()
 
     async def predecessor(self) -> Predecessor:
-        """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the target is away."""
+        """Describe the cluster that `claim_ledger` would close. Raises NotCommitted if the target is unreachable."""
         return (await self._survey())[1]
 
     async def claim_ledger(self, replaces: int | None) -> bool:
-        """Record this cluster as the old cluster's successor, and return once this ledger may be opened.
+        """Record this cluster as the old cluster's successor, and return once this ledger can be opened.
 
-        The result says whether this ledger is known to have everything that the old cluster has applied.
+        The result is True if this ledger is known to have everything that the old cluster has applied.
 
         `replaces` is the bootstrap id that the operator has named, if any. Raises NotCommitted if the old cluster has
         backed up recently, or the target does not answer. Raises Rejected if the old cluster may be alive, or another
@@ -86,7 +86,7 @@ class Takeover:
             raise OutcomeUnknown(f"the other cluster was told to close its ledger: {error}") from error
 
     def _has_whole_log(self) -> bool:
-        """Return whether the origin's backup was synchronous in this target, and ends where this ledger does."""
+        """Return whether nothing was lost: the old cluster backed up synchronously, and all of it was restored."""
         backups, cluster_id, epoch = self._target.open(), self._target.cluster_id, self._machine.epoch
         promises = SuccessorRecord(backups.store, cluster_id, epoch.origin_id).promises()
         if not promises.is_synchronous(self._machine.origin_synchronous_term, self._target.place()):
@@ -110,8 +110,7 @@ class Takeover:
         return line, found
 
     def _read(self) -> tuple[list[int], Predecessor]:
-        """Return the chain of successors from the backed-up cluster on, and describe this cluster's predecessor
-        in it."""
+        """Return the ids of the backed-up cluster and its successors, and the cluster that this one replaces."""
         backups, cluster_id, own = self._target.open(), self._target.cluster_id, self._raft.bootstrap_id
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
         last = line[line.index(own) - 1] if own in line else line[-1]
@@ -135,8 +134,8 @@ class Takeover:
                 raise Rejected(f"opening this ledger would close {other} permanently, and {objection}")
         elif replaces != found.founding_id:
             raise Rejected(f"opening this ledger closes {other}, not {replaces:x}. Nothing was changed")
-        # The silence may be shown by the backup's age or by this node's own wait, because the old cluster's clock may
-        # be ahead.
+        # The old cluster's clock may be ahead, which makes its backup look too young. So the time for which this node
+        # has seen no new backup counts too.
         silent_s = max((self._target.environment.clock_ns() - found.time) / 1e9, self._now_s() - self._seen[1])
         if silent_s < _SILENCE_S:
             raise NotCommitted(
@@ -164,8 +163,7 @@ class Takeover:
         return ""
 
     def _claim(self, predecessor: int, own: int) -> tuple[list[int], float]:
-        """Claim the succession. Returns the resulting chain of successors, and the longest lease of the other
-        clusters."""
+        """Record `own` as the successor. Returns the chain of successors, and the longest lease of the others."""
         backups, cluster_id = self._target.open(), self._target.cluster_id
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)

@@ -1,13 +1,13 @@
 """Authenticates HTTP callers: bearer tokens, login throttling, callers behind proxies, and protection without TLS.
 
-Without TLS there are no tokens, and the nodes serve everybody on this machine. The danger is then a web page in a local
-browser. `Origin` reveals such a page, and `Host` reveals one that has pointed its own name at 127.0.0.1. With tokens
-neither header matters, because a browser adds no token by itself.
+Without TLS there are no tokens, and the nodes serve everybody on this machine. The danger is then a foreign web page in
+a local browser. The `Origin` header reveals such a page, and `Host` reveals one whose domain points at 127.0.0.1. With
+tokens neither header matters, because a browser adds no token by itself.
 
-With TLS only the nodes can validate a token, and each try costs them a TLS handshake, which they ration. Behind a
-proxy, right and wrong tokens may come from one address. So logins follow these rules:
-1. No token is refused without a try. Wrong tokens are limited by time: each one delays the next suspect try.
-2. A try is suspect if its address has sent a wrong token recently. Other tries do not wait for it.
+With TLS only the nodes can validate a token. Each validation costs them a TLS handshake, and they limit those. Blocking
+an address is no answer, because behind a proxy right and wrong tokens share one. So logins follow these rules:
+1. Every token gets validated. Wrong tokens are only slowed down: each one delays the next suspect login.
+2. A login is suspect if its address has sent a wrong token recently. Other logins do not wait for suspect ones.
 3. Addresses take turns, and so do the token names within one address. A thousand requests with one revoked token take a
    single place in the queue.
 """
@@ -91,7 +91,7 @@ def check_network(text: str) -> Network:
 
 
 def source_of(request: web.BaseRequest, trusted: Sequence[Network]) -> str:
-    """Return the caller's address, which is the last hop that is not a trusted proxy. Earlier hops may be forged."""
+    """Return the caller's IP address: the last hop that is not a trusted proxy. Earlier hops may be forged."""
     source = _try_address(request.remote or "")
     hops = ",".join(request.headers.getall("X-Forwarded-For", ())).rsplit(",", _HOPS_MAX)
     while source and hops and any(source in network for network in trusted) and (hop := _try_address(hops.pop())):
@@ -116,7 +116,7 @@ class ExposureWarning:
         self._next_s = 0.0
 
     def look_at(self, request: web.BaseRequest) -> None:
-        # By default nginx adds no forwarding header, but it gives itself away by speaking HTTP/1.0.
+        # HTTP/1.0 counts as a sign of a proxy, because by default nginx uses it and adds no forwarding header.
         headers, sign = request.headers, "HTTP/1.0" if request.version == HttpVersion10 else ""
         for name in _PROXY_HEADERS:
             if name in headers:
@@ -133,8 +133,8 @@ class ExposureWarning:
 
 _AT_ONCE: Final = 4
 _REMEMBERED_MAX: Final = 10_000
-# A throttled address gets a cached refusal of the same token for this long. It is short, since the token may be granted
-# soon.
+# If an address with too many failed logins repeats a wrong token within this time, the nodes are not asked again. The
+# time is short because the token may be granted any moment.
 _RETRY_AFTER_S: Final = 1
 
 
@@ -147,14 +147,13 @@ class Logins:
         self.accepted: Final[set[str]] = set()
         # For each address, when its current counting period ends, and how many logins have failed in that period.
         self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
-        # For each wrong token, when its last try began, and the node's error message.
+        # For each wrong token, the time at which its last validation began, and the node's error message.
         self._refusals: OrderedDict[str, tuple[float, str]] = OrderedDict()
         self._queues: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
         self._paused_until_s = 0.0
 
     async def check(self, token: str, source: str) -> None:
-        """Return once the nodes have accepted the token from the address `source`. Raises ProblemError or
-        ClientError."""
+        """Validate a token that came from the address `source`. Raises ProblemError or ClientError."""
         arrived_s = time.monotonic()
         async with contextlib.AsyncExitStack() as places:
 
@@ -178,8 +177,7 @@ class Logins:
                 await self._try(token, source)
 
     def _is_accepted(self, token: str, source: str, arrived_s: float) -> bool:
-        """Return whether the token is known to be valid. Raises ProblemError if a recent try has shown it to be
-        wrong."""
+        """Return whether the token is known to be valid. Raises ProblemError if the nodes have just refused it."""
         if token in self.accepted:
             return True
         tried_s, why = self._refusals.get(token, (0.0, ""))

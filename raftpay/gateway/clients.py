@@ -1,8 +1,9 @@
 """The pool of raftpay clients in a gateway. Each token gets its own clients, so the nodes enforce all rights.
 
 A ledger's lineage is a number that changes with every restore that may have lost payments. An ordinary client remembers
-it, and stops writing when it changes. A gateway would forget it in a restart, so it never learns one by itself. A write
-is for the lineage that its caller names, or else for the one that the operator gave with --lineage or `raftpay admit`.
+the first lineage that it sees, and stops writing when it changes. That would not protect a gateway, which forgets it in
+a restart. So each write expects the lineage that its caller names, or else the one that the operator gave with
+--lineage or `raftpay admit`.
 """
 
 import asyncio
@@ -19,7 +20,8 @@ from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
 from raftpay.protocol.ledger_state import LedgerState, state_of
 
-# Limit the clients per token, so that a caller who makes up lineages cannot evict the clients of other tokens.
+# One token gets at most this many cached clients. Each Raftpay-Lineage value needs its own, so a caller who makes up
+# values could otherwise evict the clients of other tokens.
 _OF_ONE_TOKEN_MAX: Final = 4
 
 
@@ -34,20 +36,19 @@ def restored_problem(known: int) -> ProblemError:
 
 
 class AdmittedLineage:
-    """Tracks the ledger lineage that the operator has admitted, which applies to writes that name no other."""
+    """Tracks the lineage that writes without a Raftpay-Lineage header expect. It changes with each loss of data."""
 
     def __init__(self, lineage: int) -> None:
         self.lineage, self._epoch_number = lineage, 0
 
     async def look(self, reader: RecordClient) -> int:
-        """Ask the cluster whether `raftpay admit` has admitted a new lineage, and return the current one. Raises
-        ClientError."""
+        """Check whether `raftpay admit` was run, and return the lineage that writes expect now. Raises ClientError."""
         status = await reader.status()
         if status.epoch.is_admitted is False and not status.is_ready and status.leader_address:
-            # A follower may not have seen the admission yet.
+            # Ask the leader too, because a follower may not have applied `raftpay admit` yet.
             status = await reader.status(address=status.leader_address)
         epoch = status.epoch
-        # Never go back to an earlier epoch, which a replaced cluster would report when it comes back online.
+        # The epoch number grows with each restore. A lower one comes from a replaced cluster, so it is ignored.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
             self.lineage, self._epoch_number = epoch.lineage, epoch.number
         return self.lineage
@@ -65,7 +66,7 @@ class ClientPool:
         self._uses: dict[RecordClient, int] = {}
         self._dropped: set[RecordClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
-        # All clients share this, so that a new one finds the nodes even after all the original members were replaced.
+        # All clients share the known node addresses, so a new client connects even if all original nodes are gone.
         self._clusters = KnownClusters()
         self.logins: Final = Logins(limits, self._try_token)
         if nodes_ca is None:
@@ -86,7 +87,7 @@ class ClientPool:
         """Return the client for writes with this token to the given lineage. Raises ProblemError or ClientError."""
         if client := self.try_get(token, lineage, repeats=repeats):
             return client
-        # The nodes would refuse a wrong lineage too, but checking here saves a connection for each made-up number.
+        # Refuse a wrong lineage here already, so that made-up values do not each open a connection to the nodes.
         status = await reader.status()
         if state_of(status) is LedgerState.LIVE and status.epoch.lineage != lineage:
             raise restored_problem(lineage)

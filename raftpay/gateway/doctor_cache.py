@@ -1,5 +1,4 @@
-"""Shares cluster health checks among all callers with the same token, so that more dashboards add no load on
-the nodes."""
+"""Shares cluster health checks among the callers with one token, so that more dashboards add no load on the nodes."""
 
 import asyncio
 import time
@@ -44,6 +43,6 @@ class DoctorCache:
 async def _examine(doctor: Doctor, client: AsyncClient) -> Examination:
     diagnosis = await doctor.examine()
     if any(node.refusal for node in doctor.nodes):
-        # This call raises if the token was revoked, which the doctor would misreport as nodes that do not answer.
+        # Raise the real error if the token was revoked. The diagnosis would only say that the nodes do not answer.
         await client.status()
     return doctor.nodes, diagnosis

@@ -1,9 +1,8 @@
-"""Shares one subscription to the change stream among all readers with a token, so more readers add no load on nodes.
+"""Shares one subscription to the change stream among all readers with the same token, to spare the nodes.
 
-A task called the tail follows the stream, and keeps its latest pages in memory, encoded once. A reader whose cursor is
-among them is served from there. A reader that is further behind reads from the nodes until it has caught up, and shares
-those pages with readers at the same cursor. Nothing is queued per reader, so a slow one holds no memory and delays
-nobody.
+One task follows the stream, and caches its latest pages as JSON. A reader whose cursor is in the cache is served from
+there. A reader that is further behind reads from the nodes until it has caught up, and shares those pages with readers
+at the same cursor. Nothing is queued per reader, so a slow reader uses no memory and delays nobody.
 """
 
 import asyncio
@@ -69,7 +68,8 @@ class _Feed:
                 self._reach(page)
                 self._wake()
         except CursorLost:
-            return  # Just end the feed. Each reader finds out from its own cursor, which may have survived the restore.
+            # A restore has invalidated the feed's cursor. Report no error, because a reader's own cursor may be valid.
+            return
         except ClientError as error:
             self._failure = error
 
@@ -90,7 +90,7 @@ class _Feed:
         events = await self._encoded(page)
         cursors = [self._end.cursor, *(one.cursor for one in page.items if one.cursor != page.cursor)]
         self._after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
-        # Add a fixed overhead, because a page in which the token may see no event takes memory too.
+        # Count 1 KiB extra per page, so that pages without any event that this token can see are evicted too.
         size = sum(map(len, events.bodies)) + 1024
         self._pages.append((cursors, size))
         self._kept_bytes += size
@@ -101,8 +101,7 @@ class _Feed:
                 del self._after[cursor]
 
     async def wait_step(self, cursor: str) -> None:
-        """Wait until the feed has polled the ledger once more, unless it already has events after `cursor` or has
-        ended."""
+        """Wait for the feed's next poll of the ledger, unless it has events after `cursor` already or has ended."""
         if cursor not in self._after and not self.tail.done():
             await self._step.wait()
 
@@ -128,7 +127,7 @@ class _Feed:
         return await self._encoded(await self._page(after))
 
     def _trim(self, after: str) -> None:
-        """Cache a fetched older page, unless it failed or reached the end of the stream, where it could still grow."""
+        """Keep a fetched page for other readers, unless the fetch failed or the page is the last and could grow."""
         task = self._older[after]
         if task.cancelled() or task.exception() or task.result().is_end:
             del self._older[after]
@@ -139,7 +138,7 @@ class _Feed:
 
 
 class Feeds:
-    """Holds a gateway's change feeds, one per client and `rewinds` value. A feed ends soon after its last reader."""
+    """Keeps one shared change feed per client and `rewinds` value. A feed ends soon after its last reader leaves."""
 
     def __init__(self) -> None:
         self._feeds: dict[tuple[AsyncClient, bool], _Feed] = {}
@@ -147,8 +146,7 @@ class Feeds:
         self.encoder: Final = ChangeEncoder()
 
     async def follow(self, client: AsyncClient, after: str, *, rewinds: bool = False) -> AsyncGenerator[EncodedPage]:
-        """Yield the pages after a cursor or "start", with an empty page every few seconds when idle. Raises
-        ClientError."""
+        """Yield the pages after the cursor, and an empty one every few seconds when idle. Raises ClientError."""
         while not self.is_ended:
             feed = self._feed(client, rewinds=rewinds)
             events = await feed.read(after)

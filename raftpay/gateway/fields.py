@@ -1,5 +1,4 @@
-"""The types of single values in the HTTP API. Amounts are strings, because JavaScript's numbers lose digits
-above 2^53."""
+"""The types of the HTTP API's fields. Amounts are strings, because JavaScript's numbers lose digits above 2^53."""
 
 from datetime import date
 from typing import Annotated, Final, Literal
@@ -17,18 +16,18 @@ from raftpay.ledger.types import (
 )
 
 Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
-# Matches the ids that the ledger makes itself: for audit events, their two accounts, and the rows that continue a hold.
-# They contain a space, so no caller can create such an id.
+# Matches the ids that the ledger generates: of audit events, the two audit accounts, and the remainders of changed
+# holds. They contain a space, so no caller can create such an id.
 OWN_IDS: Final = f"(act|raftpay) [0-9a-z]{{1,20}}|[!-~]{{1,{ID_LENGTH_MAX}}} [0-9]{{1,20}}"
 ShownId = Annotated[str, Meta(pattern=rf"^([!-~]{{1,{ID_LENGTH_MAX}}}|{OWN_IDS})\Z")]
 Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
 Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
-# This integer type is declared as a float, because JSON Schema counts 7.0 as an integer too.
+# This integer type is declared as a float so that it accepts 7.0, which JSON Schema counts as an integer.
 Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
-# A filter may be empty, because generated clients send its declared default, which is "".
+# A currency filter accepts "", because generated API clients send that default value explicitly.
 CurrencyFilter = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{0,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]

@@ -47,7 +47,7 @@ class GatewayOptions:
     addresses: Sequence[str]
     # The CA certificate that signs the nodes' certificates, or None for a cluster without TLS.
     nodes_ca: Path | None = None
-    # The ledger lineage that writes are for, unless the caller or `raftpay admit` names another.
+    # The --lineage option. It identifies the restore after which the operator allows writes (see clients.py).
     lineage: int = 0
     limits: Limits = field(default_factory=Limits)
     # The path that a proxy puts before /v1, such as "/ledger".
@@ -74,8 +74,8 @@ class Gateway:
         self._paths = RouteTable((*ROUTES, *more_routes))
         # These track each token's share of the requests in progress, of request bodies, and of unread replies.
         self._requests, self._body_bytes, self._unread_bytes = FairShare(), FairShare(), FairShare()
-        # Counts the requests whose token is not validated yet, by address. It is a separate limit, because four
-        # addresses can exhaust it.
+        # Requests whose token is not validated yet are counted by address, against a limit of their own. Four addresses
+        # can use up a limit, and must not be able to block valid tokens that way.
         self._unauthenticated = FairShare()
         self.connections: Final = ConnectionsByToken()
         self._admission, self._exposure = AdmittedLineage(options.lineage), ExposureWarning()
@@ -91,7 +91,7 @@ class Gateway:
             found = error if isinstance(error, ProblemError) else _fault(request)
             refusal, status = found.problem, found.problem.status
             reply = try_outage_event(request, path, found.problem) or reply_of(found)
-            del found  # The error's traceback would keep this frame, and so the request body, alive.
+            del found  # Otherwise the error's traceback would keep the request body in memory.
         finally:
             seconds = time.monotonic() - began_s
             self._counts.add(request.method, path, "ok" if refusal is None else refusal.code, seconds)
@@ -256,7 +256,10 @@ class Gateway:
         return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE, **HEADERS})
 
     async def _write(self, call: ApiCall, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
-        """Run a write. If it names no lineage and is refused after a restore, retry it for a newly admitted lineage."""
+        """Run a write. If it is refused after a restore that `raftpay admit` has approved since, retry it once.
+
+        A write with a Raftpay-Lineage header is never retried, because its caller wants to learn of the restore.
+        """
         try:
             await self._use_writer(call, token, lineage)
             return await handle()
@@ -292,7 +295,7 @@ class Gateway:
         length = request_parser.length_of(
             request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max
         )
-        # Give bulk requests a lower limit, so that small requests still succeed when large ones are turned away.
+        # Bulk requests cannot use all of this memory, so that room remains for small requests.
         bytes_max = limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0)
         if not self._body_bytes.has_room(call.token, length, bytes_max):
             raise _busy()
@@ -300,7 +303,7 @@ class Gateway:
         return length
 
     async def _read(self, request: web.BaseRequest, route: Route, length: int, *, has_query: bool) -> dict[str, object]:
-        """Parse the key, query and body of a request into the handler's arguments. The body may have `length` bytes."""
+        """Parse a request's Idempotency-Key, query and body (at most `length` bytes) into the handler's arguments."""
         given: dict[str, object] = {}
         if "key" in route.types:
             given["key"] = request_parser.key_of(request)
@@ -323,7 +326,7 @@ class Gateway:
 
 
 async def _with_backup(call: ApiCall, handle: Callable[[], Awaitable[object]]) -> object:
-    """Run a write, and wait until it is in the backup. Both use one client, so a loss between them is noticed."""
+    """Run a write, and wait until it is in the backup. Using one client for both detects a loss in between."""
     reply = await handle()
     await call.client.wait_for_backup()
     return reply

@@ -1,5 +1,4 @@
-"""What the route handlers in api/ share: base types for bodies and query parameters, and functions that build
-replies."""
+"""Base types for request bodies and query parameters, and helpers that the route handlers in api/ share."""
 
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
@@ -61,7 +60,7 @@ def require_record(records: list[Record | None], what: str, id_: str) -> Record:
 async def read_back(
     call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[view_cache.Record | None]]], id_: str
 ) -> tuple[view_cache.Record, Units]:
-    """Look up the record and units of an event that was just accepted, for a node that did not return them itself."""
+    """Look up a record that was just written, and its currency's decimals, if the node's reply lacked them."""
     try:
         (record,) = await look_up([id_])
         if record is None:
@@ -79,7 +78,7 @@ async def record_view(
 
 
 def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
-    """Set status 201 for a new event, or the replay header for a repeated one. Raise ProblemError for a refusal."""
+    """Set status 201 for a new event, or Idempotent-Replayed for a repeat. Raises ProblemError for a refusal."""
     if outcome.result == 0:  # 0 is CREATED in every result enum.
         call.status = 201
     elif outcome.is_ok:
@@ -89,12 +88,12 @@ def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
 
 
 def _read_back_failed(why: object) -> ProblemError:
-    """Report a failed read-back as an unknown outcome, because any other error would suggest that the write failed."""
+    """Return `outcome_unknown` for a write whose record cannot be read. Other codes would suggest that it failed."""
     return problem("outcome_unknown", f"it was accepted, but cannot be read back: {why}. Send the same request again")
 
 
 async def in_zone(call: ApiCall, zone: str, *texts: str) -> list[str]:
-    """Apply the parameter `zone` to dates and times that name no zone. For "ledger", this asks the cluster."""
+    """Add the ledger's UTC offset to the dates and times that have none, if `zone` is "ledger"."""
     if zone == "utc" or not any(texts):
         return list(texts)
     minutes = (await call.client.period()).offset_minutes

@@ -21,19 +21,19 @@ class Limits:
     body_bytes_max: int = 256 * 1024
     # The largest request body for a batch or an ISO 20022 message.
     bulk_bytes_max: int = 8 * 1024 * 1024
-    # The most memory for the bodies of all requests in progress, and likewise for unread replies.
+    # The bodies of all requests in progress can use this much memory, and unread replies as much again.
     held_bytes_max: int = 128 * 1024 * 1024
     # How long a request body may take to arrive.
     body_s_max: float = 20.0
-    # How long a connection may wait for its next request. Proxies commonly reuse a connection for 60 s.
+    # An idle connection is closed after this time. It exceeds the 60 s for which proxies commonly reuse one.
     idle_s_max: float = 75.0
     # How long the cluster may take to answer.
     deadline_s: float = 10.0
     # The longest wait that a long poll may ask for.
     wait_s_max: float = 60.0
-    # The most open connections, and also the most requests in progress, which may outlast their connections.
+    # This limits the open connections, and separately the requests in progress, which may outlast their connections.
     connections_max: int = 10_000
-    # The most cached clients, each connected to some nodes. A token that reads and writes needs two.
+    # At most this many raftpay clients are cached. A token that both reads and writes needs two.
     clients_max: int = 256
     # An address gets 429 instead of 401 after this many wrong tokens within `failed_logins_s`.
     failed_logins_max: int = 10
@@ -87,7 +87,7 @@ class TokenScheduler:
 
     @types.coroutine
     def run(self, token: str, work: Coroutine[Any, None, Reply]) -> Generator[Any, None, Reply]:
-        """Await the coroutine `work`, but resume it after each suspension only when its token has CPU time left."""
+        """Await the coroutine `work`, and delay its next slice whenever its token has used up its share of CPU time."""
         turns, clock = self._turns, self._loop.time
         awaited: tuple[object, ...] = ()
         while True:

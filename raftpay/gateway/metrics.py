@@ -16,9 +16,9 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _REQUESTS: Final = "raftpay_gateway_requests_total"
 _DURATION: Final = "raftpay_gateway_request_duration_seconds"
 _REACHES: Final = "raftpay_gateway_reaches_ledger"
-# Requests for the change stream wait on purpose, so their durations are kept apart from other reads.
+# Metrics are labelled with these kinds of request. "changes" is separate, because long polls would distort latencies.
 _GROUPS: Final = ("read", "write", "changes")
-# "declined" covers all refusals by the ledger. The nodes' own metrics count them by result.
+# Metrics count requests by these outcomes. "declined" is any refusal by the ledger; the nodes' metrics have details.
 _CODES: Final = ("ok", "declined", *KINDS)
 _EDGES_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")

@@ -83,7 +83,7 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
             },
         },
     }
-    # In Python `$` lets a final newline through, and other languages have no `\Z`.
+    # Our patterns end in `\Z`, because Python's `$` accepts a final newline. Other languages need `$` instead.
     return msgspec.json.decode(msgspec.json.encode(whole).replace(rb'\\Z"', b'$"'), type=Json)
 
 

@@ -1,8 +1,8 @@
 """HTTP errors as RFC 9457 problem documents, which tell the caller whether the payment happened and how to retry.
 
-1. `happened` is about the payment, not about one request. A gateway cannot know what was sent through another gateway,
-   so it says `no` only if the ledger has refused the id, or if no gateway would accept the request.
-2. `retry` says `new_id` only if the refusal has used up the id. Any other advice to change the id could pay twice.
+1. `happened` is about the payment, which may also have been sent earlier or through another gateway. So it says `no`
+   only if the ledger has refused the id, or if no gateway would accept the request.
+2. `retry` says `new_id` only if the refusal has used up the id. In any other case, a new id could pay twice.
 """
 
 from collections.abc import Mapping
@@ -100,9 +100,10 @@ def refusal(result: Result, *, reason: Result | None = None, field: str = "", sp
     """Build the problem for a refusal by the ledger. `reason` is why the same id was refused the first time."""
     is_state = result.result_class is ResultClass.STATE
     status = HTTPStatus.CONFLICT if is_state else HTTPStatus.UNPROCESSABLE_ENTITY
-    # The id was already used by an event that took effect, which may be the very payment that the caller means.
+    # `is_taken` means that an accepted event has this id already. It may be the very payment that the caller means.
     is_taken = result.iso_reason == _DUPLICATION and not is_state
-    # The ledger has not examined this id. If the chain was sent before in another form, it may be in effect.
+    # `is_unjudged` means that the ledger skipped this event because a linked one failed. An earlier request with this
+    # id may still have succeeded.
     is_unjudged = result.wire_name == "linked_event_failed"
     return Problem(
         title=status.phrase,
@@ -118,7 +119,7 @@ def refusal(result: Result, *, reason: Result | None = None, field: str = "", sp
 
 
 def _iso_reason(result: Result) -> str:
-    # Give no ISO reason for `id_already_failed`, because its code, "duplication", would suggest that it was paid.
+    # `id_already_failed` maps to the ISO reason "duplication". Omit that, because it suggests a successful payment.
     return "" if result.wire_name == "id_already_failed" else result.iso_status_reason or ""
 
 
@@ -127,7 +128,7 @@ def problem_of(error: ClientError) -> ProblemError:
     if isinstance(error, OutcomeUnknown):
         if not isinstance(error.__cause__, Rejected):
             return problem("outcome_unknown", str(error))
-        # Report the underlying rejection, because advice to send the request again would meet it for ever.
+        # A retry was rejected. Report that rejection, because "send it again" would only be rejected again.
         refused = problem_of(error.__cause__)
         refused.problem.happened = "unknown"
         refused.problem.detail += ". An earlier attempt got no answer, and may have happened"

@@ -16,7 +16,7 @@ from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem
 from raftpay.gateway.routes import HEADERS, ApiCall
 
-# A socket commonly accepts this much at once. A longer reply counts against its token's memory until it is read.
+# A reply up to this size usually fits into the socket's buffer. A longer one is charged to its token until it is read.
 SHORT_BYTES: Final = 16 * 1024
 
 
@@ -43,7 +43,7 @@ def reply_of(error: ProblemError) -> web.Response:
 
 
 def reply_to_other(method: str, methods: Iterable[str]) -> web.Response:
-    """Answer a method that a path has no route for. OPTIONS, which health probes use, succeeds; others raise a 405."""
+    """Answer a method for which the path has no route: 200 for OPTIONS, which health probes use, or else a 405."""
     allowed = ", ".join([*methods, "OPTIONS"])
     if method != "OPTIONS":
         raise problem("method", f"found {method}, expected {allowed}", headers={"Allow": allowed})
@@ -52,13 +52,13 @@ def reply_to_other(method: str, methods: Iterable[str]) -> web.Response:
 
 @lru_cache(maxsize=64)
 def _head(time_s: int, status: int, *headers: tuple[str, str]) -> bytes:
-    """Return the encoded status line and headers of a reply, up to where the value of Content-Length follows."""
+    """Return a reply's encoded status line and headers, ending in "Content-Length: " for the caller to complete."""
     fields = (*HEADERS.items(), *headers, ("Date", formatdate(time_s, usegmt=True)), ("Content-Length", ""))
     return "\r\n".join([f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", *map(": ".join, fields)]).encode()
 
 
 class _ShortReply(web.StreamResponse):
-    """A pre-encoded reply for a keep-alive connection. web.Response would take a quarter of a payment's time."""
+    """A reply that is already encoded. Using web.Response would take a quarter of the time spent on each payment."""
 
     keep_alive = True
 
@@ -86,7 +86,7 @@ CSV: Final = "text/csv; charset=utf-8"
 
 
 def mark_finality(call: ApiCall, finality: Finality) -> None:
-    """Say in a header whether a downloaded report is final, because the file format has no place for that."""
+    """Say in a header whether a report's figures can no longer change. CSV and XML have no field for that."""
     call.headers["Raftpay-Final"] = "true" if finality.is_final else "false"
 
 

@@ -1,4 +1,4 @@
-"""Parses the id, headers, query and body of a request strictly, refusing what two programs could read differently."""
+"""Parses a request's id, headers, query and body strictly. Anything ambiguous, such as a duplicate key, is refused."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ def check_id(text: str, field: str) -> str:
 
 
 def check_path_id(text: str, method: str) -> str:
-    """Validate the id in a URL path. The ledger's internal ids, which listings can return, are allowed only for GET."""
+    """Validate the id in a URL path. Ids that the ledger has generated itself are accepted only in a GET."""
     if " " not in text or not re.fullmatch(OWN_IDS, text):
         return check_id(text, "id")
     if method != "GET":
@@ -47,7 +47,7 @@ def check_path_id(text: str, method: str) -> str:
 
 
 def key_of(request: web.BaseRequest) -> str:
-    """Return the Idempotency-Key header, the id of what a POST creates. It may be quoted, as in the IETF draft."""
+    """Return the Idempotency-Key header, which becomes the new record's id. Quotes around it are removed."""
     given = request.headers.getall(IDEMPOTENCY_KEY, [])
     if len(given) != 1:
         raise problem(
@@ -84,8 +84,7 @@ def is_repeat(request: web.BaseRequest) -> bool:
 
 
 def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
-    """Parse the query string into `kind`. Unknown parameters are refused, or a mistyped filter would match
-    everything."""
+    """Parse the query string into `kind`. Unknown parameters are refused, so a mistyped filter is never ignored."""
     if bare := _BARE_OFFSET.search(request.raw_path):
         detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
         raise problem("field", detail, field=bare[1])
@@ -125,8 +124,7 @@ def length_of(request: web.BaseRequest, route: Route, bytes_max: int) -> int:
     given = request.headers.get("Content-Type", "")
     media_type, _, parameters = given.lower().partition(";")
     if media_type.strip() != route.takes:
-        # This also guards against CSRF: without a preflight, a foreign page can send forms and plain text, but not
-        # these types.
+        # Requiring JSON or XML also prevents CSRF, because a foreign page cannot send those without a CORS preflight.
         detail = (
             f"found Content-Type {given[:80]!r}, expected {route.takes}. With curl: -H 'Content-Type: {route.takes}'"
         )
@@ -182,11 +180,10 @@ _decode_keys: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
-    """Decode a JSON body, refusing duplicate keys. The types allow no unknown fields, so they also limit the
-    nesting."""
+    """Decode a JSON body, refusing duplicate keys. The decoder runs first, and rejects overly deep nesting."""
     try:
         body = decoder.decode(data)
-        # Skip the slow duplicate check for a small body that has as many distinct top-level keys as key delimiters.
+        # The check for duplicate keys is slow. A small body has none if it has as many `":` as distinct top-level keys.
         if len(data) > _SMALL_BYTES or len(_KEY_END.findall(data)) != len(_decode_keys(data)):
             _check_keys(data.decode())
     except msgspec.ValidationError as error:

@@ -51,7 +51,7 @@ class ApiCall(msgspec.Struct):
     request: web.BaseRequest
     # The value of `{id}` in the path, or "" if the route has none.
     id: str
-    # The client for this token. For a write it is tied to a lineage, so nodes refuse it after a loss of data.
+    # The raftpay client for this token. The nodes refuse its writes once the ledger has been restored with a loss.
     client: RecordClient
     feeds: Feeds
     doctor_cache: DoctorCache
@@ -59,7 +59,7 @@ class ApiCall(msgspec.Struct):
     # For each token, the bytes of replies that were written but not yet read.
     unread: FairShare
     token: str
-    # The ledger lineage that the operator has admitted for writes, as far as this gateway knows.
+    # The lineage (a number that changes with each loss of data) for which the operator has allowed writes.
     admitted_lineage: int
     # True if the caller repeats a write after a loss, so that a refusal does not spend its id.
     is_repeat: bool = False
@@ -125,7 +125,7 @@ class Route:
     is_described: bool = True
     # False for a POST that does not write to the ledger, and so works even if no node answers.
     writes_ledger: bool = True
-    # A write needs one of these roles. The nodes enforce that; checking early only saves reading the body.
+    # A write needs one of these roles. The nodes enforce that; the gateway checks too, to avoid reading the body.
     roles: tuple[str, ...] = ("payer",)
     # Further statuses that have the same body as 200, each with its description.
     other_replies: dict[int, str] = field(default_factory=dict)
@@ -148,8 +148,8 @@ def route(method: str, path: str, **options: Any) -> Callable[[Handler], Route]:
 _PREFIX: Final = re.compile(r"(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
 # Matches the scheme and host of a request target in absolute form (RFC 9112, section 3.2.2).
 _ABSOLUTE_FORM: Final = re.compile(r"\Ahttps?://[^/]*/?", re.IGNORECASE)
-# Some proxies decode %2F in an id. This pattern recognizes only the ids of transaction legs (ID/0, ID/1, …), and is
-# never used for a PUT, where a mistyped route would become a new id and pay again.
+# Finds the slash in a transaction leg's id (ID/0, ID/1, …) after a proxy has decoded its %2F. It is never used for a
+# PUT, where a mistyped path would then become a new id and pay again.
 _LEG: Final = re.compile(r"\A(/v1/(?:transfers|holds)/[^/]+)/(?=[0-9]+(?:/|\Z))")
 
 
@@ -162,7 +162,7 @@ def check_prefix(text: str) -> str:
 
 
 def path_of(target: str, prefix: str) -> str:
-    """Return the path of a request target without the prefix, if a proxy has left that on. The bare prefix gives ""."""
+    """Return the path of a request's URL, without the query and without the --path-prefix if it is present."""
     path = target.partition("?")[0]
     if not path.startswith("/"):
         path = _ABSOLUTE_FORM.sub("/", path)
@@ -177,7 +177,7 @@ class RouteTable:
                 self._routes.setdefault(route.path, {})[method] = route
 
     def find(self, method: str, path: str) -> tuple[dict[str, Route], str]:
-        """Return a path's routes by method, and its id. `path` must be undecoded, since an id may contain %2F."""
+        """Return the routes for a path, by method, and the id in the path. Pass it undecoded: an id may contain %2F."""
         methods, id_ = self._try_find(path)
         if methods is None and method != "PUT":
             methods, id_ = self._try_find(_LEG.sub(r"\1%2F", path))

@@ -31,11 +31,11 @@ from raftpay.wire.loop_thread import new_loop
 from raftpay.wire.tls import NODES_CA, client_tls
 
 _log: Final = logging.getLogger("raftpay.gateway")
-# Silence aiohttp, which logs a traceback for each malformed request, so that anybody could fill the log.
+# This logger silences aiohttp, which logs a traceback for each malformed request. Anybody could fill the log that way.
 _quiet: Final = logging.Logger("aiohttp.server", logging.CRITICAL)
 _HANDSHAKE_S_MAX: Final = 5.0
 _BACKLOG: Final = 2048
-# How long to keep reading the body of a refused request, so that its sender gets to read the refusal.
+# A refused request's body is read for this long. Closing at once could keep its sender from receiving the refusal.
 _LINGER_S: Final = 2.0
 # At shutdown, how long to wait for requests that are already on their way on open connections.
 _LAST_CALL_S: Final = 0.2
@@ -44,7 +44,7 @@ _STOPS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def nodes_ca_of(certificate: Path | None) -> Path | None:
-    """Return the nodes' CA file beside the given certificate, the only one that a gateway needs. Raises ConfigError."""
+    """Return the nodes' CA file in the certificate's folder. A gateway needs no other file. Raises ConfigError."""
     if certificate is None:
         return None
     nodes_ca = certificate.with_name(NODES_CA)
@@ -66,16 +66,14 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def reload_tls(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """Use a new certificate and key for new connections. On ConfigError the old ones stay, unlike with
-    load_cert_chain."""
+    """Use a new certificate and key for new connections. If they are invalid, raise ConfigError and keep the old."""
     renewed = tls_context(certificate, key)
-    # OpenSSL calls the SNI callback in every handshake, even if the client sends no server name.
+    # Switch contexts in the SNI callback, which OpenSSL calls in every handshake, even without a server name.
     context.sni_callback = lambda connection, _name, _context: setattr(connection, "context", renewed)
 
 
 def listen(host: str, port: int, options: GatewayOptions, *, has_https: bool) -> socket.socket:
-    """Open the listening socket. Raises ConfigError if that fails, or if it is not loopback and lacks tokens or
-    HTTPS."""
+    """Open the listening socket. Raises ConfigError on failure. Only loopback may go without tokens and HTTPS."""
     if not is_loopback(host) and options.nodes_ca is None:
         raise ConfigError(
             f"this cluster has no TLS and so no tokens: on {host}, everybody who reaches the gateway could pay. Listen "
@@ -132,7 +130,7 @@ class _Connection(web.RequestHandler):
         if status != 400:
             return super().handle_error(request, status, exc, message)
         error = problem("malformed", "expected valid HTTP/1.1, with at most 8,190 bytes in the URL and in each header")
-        # An earlier attempt may have succeeded, since a proxy may have added the bad header to this one only.
+        # Do not claim that the payment never happened: a proxy may have broken only this attempt, after a good one.
         error.problem.happened = "not_this_time"
         reply = reply_of(error)
         reply.force_close()
@@ -150,8 +148,7 @@ async def serving(
     http, loop = web.Server(gateway), asyncio.get_running_loop()
 
     def connect() -> asyncio.BaseProtocol:
-        """Accept a connection. At the limit, refuse it if there are no tokens, since evicting another gains no
-        fairness."""
+        """Accept a connection. At the limit, a gateway with tokens evicts another one, and one without refuses."""
         has_room = gateway.has_tokens or len(gateway.connections) < connections_max
         return _Connection(http, gateway, connections_max) if has_room else _Refusal()
 
@@ -167,7 +164,7 @@ async def serving(
     finally:
         server.close()
         gateway.end_streams()
-        # Drain requests before aiohttp's own shutdown, which stops reading input, even the rest of a body.
+        # Let requests finish before aiohttp shuts down, because it then stops reading, even in the middle of a body.
         began_s = loop.time()
         while http.connections and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - aiohttp has no event
             await asyncio.sleep(0.01)
@@ -187,10 +184,10 @@ def serve(
 ) -> None:
     """Run the workers until SIGINT or SIGTERM. A worker that dies is replaced, and none outlives this process.
 
-    Every process calls `reload` on SIGHUP. It may raise ConfigError.
+    On SIGHUP, every process calls `reload`. If that raises ConfigError, the process keeps running.
     """
     counts, limits = RequestCounts(workers), options.limits
-    # Scale the pause after a failed login, so that more workers do not send the nodes more wrong tokens.
+    # Each worker throttles failed logins on its own. Lengthen the pause, so that their total rate stays the same.
     options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
         _work(Gateway(options, counts=counts), listener, tls, None, reload, logs_json=logs_json)
@@ -208,7 +205,7 @@ def serve(
         _work(Gateway(options, counts=counts), listener, tls, lifeline, reload, logs_json=logs_json)
 
     def hang_up(*_: object) -> None:
-        # Reload here too, for workers that are forked later. The running workers log any error themselves.
+        # Reload in this process too, because replacement workers are forked from it. The workers log any error.
         with contextlib.suppress(ConfigError):
             if reload is not None:
                 reload()

@@ -20,8 +20,8 @@ _TYPES: Final = {
     ".svg": "image/svg+xml",
 }
 _PAGES: Final = {"index.html": "/", "docs.html": "/docs"}
-# This Content-Security-Policy forbids inline scripts and foreign hosts, in case user text ever becomes markup, and
-# forbids framing, which prevents clickjacking.
+# This Content-Security-Policy blocks inline and foreign scripts, as a defence against XSS. It also forbids framing,
+# which prevents clickjacking.
 _POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
 
@@ -34,7 +34,7 @@ class StaticSite:
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
         self._files["/openapi.json"] = JSON, msgspec.json.encode(document(ROUTES, has_tokens=has_tokens, prefix=prefix))
-        # The dashboard reads these settings here, instead of discovering them through failed requests.
+        # /gateway.json tells the dashboard whether it needs a token, and which extra routes exist.
         self._files["/gateway.json"] = JSON, msgspec.json.encode({"has_tokens": has_tokens, "more_paths": more_paths})
         self._files["/healthz"] = "text/plain", b"ok\n"
 

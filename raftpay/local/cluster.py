@@ -42,8 +42,8 @@ from raftpay.storage.ownership import make_folders, open_or_create
 CONFIG_NAME: Final = "cluster.toml"
 GATEWAY_URL_NAME: Final = "gateway.url"
 LOCK_NAME: Final = "local.lock"
-# This file marks a new cluster that has not been bootstrapped yet. Without the marker, missing data is assumed to be
-# lost or unmounted, and no new ledger is started.
+# This file exists only while a new cluster has not been bootstrapped. If nodes have no data and this file is absent,
+# the data is assumed to be lost or unmounted, and no new ledger is started.
 NEW_NAME: Final = "not-founded-yet"
 STOP_TIMEOUT_S: Final = 15.0
 READY_TIMEOUT_S: Final = 30.0
@@ -51,11 +51,12 @@ READY_TIMEOUT_S: Final = 30.0
 LOCK_TIMEOUT_S: Final = 1.5
 _POLL_S: Final = 0.02
 _GUARD_TIMEOUT_S: Final = 10.0
-# This is longer than a follower takes to answer, and shorter than an election timeout.
+# How long `cut` lets replies through before it blocks a link in both directions. It is longer than a follower takes to
+# reply, and shorter than an election timeout.
 _LAST_ANSWERS_S: Final = 0.1
 
-# Linux signals a parent's death when the *thread* that started the child ends. So all children are started from one
-# thread that lives as long as this process.
+# Linux kills a node when the *thread* that started it ends (see parent.py). So all nodes are started from one thread
+# that lives as long as this process.
 _starter = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-starter")
 
 
@@ -248,8 +249,7 @@ class LocalCluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        # After an exception the nodes are killed, because a graceful stop gains nothing and a test's deadline may be
-        # near.
+        # After an exception, kill the nodes. A graceful stop would gain nothing, and could run into a test's timeout.
         if kind is None:
             self.stop()
         else:
@@ -296,8 +296,7 @@ class LocalCluster:
         """Send SIGSTOP to a node. It keeps its memory and sockets but does nothing, like a machine that hangs."""
         node = self._running(name)
         with node.lock:
-            # Wait until the child has arranged to die with this process. If it were paused earlier, it could stay
-            # forever.
+            # Wait until the node has arranged to die with this process. A node paused before that could outlive us.
             if node.guard is not None:
                 select.select([node.guard], [], [], _GUARD_TIMEOUT_S)
                 node.close_guard()
@@ -345,7 +344,7 @@ class LocalCluster:
             )
         if self.pid(name) is not None:
             self.kill(name)
-        # The cluster file may name any directory. Only one that a node has marked as its own is deleted.
+        # Delete the directory only if it has a node's identity file, because the cluster file could name any path.
         if (data / IDENTITY_NAME).exists():
             try:
                 shutil.rmtree(data)
@@ -356,11 +355,11 @@ class LocalCluster:
     # --- controlling the network
 
     def cut(self, *names: str, one_way: Literal["in", "out"] | None = None, peers: Sequence[str] = ()) -> None:
-        """Cut these nodes off from all others, or only from `peers`, until `heal`. They still reach each other.
+        """Cut the named nodes off from all other nodes, or only from `peers`, until `heal` is called.
 
-        Messages vanish without an error, and clients still reach every node. `one_way` blocks only the messages that
-        come "in" to these nodes, or only those that go "out". Cuts add up, and outlast a restart of a node. Raises
-        ConfigError for an unknown node, or if no node is left on one side.
+        The named nodes still reach each other, and clients still reach every node. Messages vanish without an error.
+        `one_way` blocks only the messages that come "in" to the named nodes, or only those that go "out". Cuts add up,
+        and outlast a restart of a node. Raises ConfigError for an unknown node, or if no node is left on one side.
         """
         for name in (*names, *peers):
             self.config.node(name)
@@ -368,12 +367,12 @@ class LocalCluster:
         links = cut_links(names, others, one_way)
         record_action(self.directory, describe_cut(names, others, one_way))
         if one_way is None:
-            # Let the answers to messages that were delivered come back first. Otherwise a leader might wait for one of
-            # them until it steps down, and never write the uncommitted entry that a tester wants to see.
+            # Block outgoing messages first, so that replies to earlier messages still arrive. A leader that missed a
+            # reply might append nothing more, and testers want to see its uncommitted entries.
             self._set_cuts(self._cuts | cut_links(names, others, "out"))
             time.sleep(_LAST_ANSWERS_S)
         self._set_cuts(self._cuts | links)
-        # A node that answers has read its pipe, so the caller's next payment cannot slip through ahead of the cut.
+        # Wait until the cut is in effect. A node that answers a probe has also read the order to cut from its stdin.
         for name in self.names:
             self.probe(name)
 
@@ -432,7 +431,10 @@ class LocalCluster:
         watched: Sequence[str] | None = None,
         pause_s: float = _POLL_S,
     ) -> T:
-        """Poll `look` until it returns a value. Raises if a `watched` node (default: any) dies, or at the timeout."""
+        """Call `look` until it returns something other than None, and return that.
+
+        Raises LocalClusterError at the timeout, or if one of the `watched` nodes (by default, any node) dies.
+        """
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if self._lock_file is None:
@@ -510,8 +512,7 @@ class LocalCluster:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env={**os.environ, **self._environment},
-                # Each node inherits the lock, so the directory stays locked until the last node is gone, even if we are
-                # killed.
+                # The node inherits the lock, so the directory stays locked while any node runs, even if we are killed.
                 pass_fds=(self._lock_file, guarded),
                 # A new session keeps Ctrl-C away from the nodes. Only the supervisor gets it, and then stops them.
                 start_new_session=True,
@@ -542,7 +543,7 @@ class LocalCluster:
         return node
 
     def _serving_leader(self) -> str | None:
-        """Return the leader if a majority confirms it, or None. A paused node may wrongly believe that it leads."""
+        """Return the leader's name if it answers a linearizable read, which needs a majority, or else None."""
         leader = self.leader()
         if leader is None or not is_serving(self.address(leader), certificate=self.config.certificate):
             return None
@@ -552,7 +553,7 @@ class LocalCluster:
     def _known_leader(self) -> str | None:
         """Return the name of the serving leader if every started node knows that leader, or else None."""
         leader = self._serving_leader()
-        # Nodes that have died are included, so that `wait` raises an error for them.
+        # A node that has died counts as started and never answers. So `wait` goes on to report its death.
         started = [name for name in self.names if self.state(name) in (NodeState.RUNNING, NodeState.DIED)]
         answers = [self.probe(name) for name in started] if leader is not None else []
         return leader if all(answer is not None and answer.leader == leader for answer in answers) else None

@@ -35,12 +35,11 @@ class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     action: Action
     # A node's name, or "leader". It is empty for the actions list, ready, heal and down.
     node: str = ""
-    # The slowness to inject, for the action slow only. Other actions omit the field, because an older supervisor would
-    # reject it.
+    # The slowness to inject, for the action "slow". Other actions omit it, since an older supervisor would reject it.
     sickness: Sickness | None = None
     # Further nodes to which the action applies.
     more_nodes: tuple[str, ...] = ()
-    # These are the arguments of `LocalCluster.cut` and `LocalCluster.wipe`.
+    # `one_way` and `peers` are arguments of `LocalCluster.cut`, and `force` is an argument of `LocalCluster.wipe`.
     one_way: Literal["in", "out"] | None = None
     peers: tuple[str, ...] = ()
     force: bool = False
@@ -68,7 +67,7 @@ class ControlReply(Struct, frozen=True):
     error: str | None = None
     # True if the request itself was invalid.
     is_misuse: bool = False
-    # The name of the node that the request affected; of several, the first.
+    # The name of the node that the request affected, or of the first one if there were several.
     node: str = ""
     # A sentence to show to the user.
     message: str = ""
@@ -99,7 +98,7 @@ def decode_control_request(line: bytes) -> ControlRequest:
 def socket_path(directory: Path) -> Iterator[str]:
     """Yield a short path to the directory's control socket. The path is valid only within the context."""
     if not os.path.isdir("/proc/self/fd"):
-        # The link goes into /tmp and not $TMPDIR, because that path may be too long itself.
+        # Without /proc, use a symlink as the short path. It goes into /tmp, because $TMPDIR may be a long path.
         with tempfile.TemporaryDirectory(dir="/tmp") as folder:
             os.symlink(directory.absolute(), f"{folder}/link")
             yield f"{folder}/link/{SOCKET_NAME}"

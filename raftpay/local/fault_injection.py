@@ -31,8 +31,8 @@ RETRANSMIT_S: Final = 0.2
 # Connections are polled at this interval, so that a new connection to a peer is slowed too.
 _LOOK_S: Final = 0.02
 _STDIN: Final = 0
-# These are the functions that wait for the disk, and their module. macOS syncs through fcntl, which has many other
-# uses, so raftpay's own wrappers are patched there.
+# The module and the names of the fsync functions that are patched to slow the disk. macOS syncs through fcntl, which
+# has many other uses, so there raftpay's own wrappers are patched instead.
 _SYNCING, _SYNC_NAMES = (
     (os, ("fsync", "fdatasync")) if hasattr(os, "fdatasync") else (syscalls, ("sync_file", "sync_folder"))
 )
@@ -81,7 +81,7 @@ class _FaultInjector:
             self._look_at_links()
 
     def _look_at_links(self) -> None:
-        """Wrap each connection to be slowed in a `_SlowTransport`, and unwrap it once it is healthy and drained."""
+        """Wrap each connection that should be slow in a `_SlowTransport`, and unwrap those that are healthy again."""
         is_any_sick = bool(self._symptoms.links)
         for peer, connection in self._transport.outgoing().items():
             link, line = self._symptoms.links.get(peer), connection.transport
@@ -127,7 +127,7 @@ class _SlowTransport:
 
     def write(self, data: bytes) -> None:
         now_s = time.monotonic()
-        # A simulated loss stalls the connection. Data written during the stall is sent after the retransmission.
+        # TCP resends lost packets, so a loss is simulated as a stall. All data written meanwhile waits for its end.
         if now_s >= self._stalled_until_s and random.random() < self.link.loss:
             self._stalled_until_s = now_s + RETRANSMIT_S
         self.under_way.append((max(now_s, self._stalled_until_s) + self.link.delay_s, data))

@@ -14,7 +14,7 @@ SECRET_NAME: Final = "webhook.secret"  # noqa: S105 - the name of a file
 
 
 def create_owned(path: Path | str, flags: int) -> int:
-    """Open or create a file with its directory's owner, so that a run with sudo does not lock that user out."""
+    """Open a file. A new file gets its directory's owner, so that a run with sudo does not lock that user out."""
     return open_or_create(Path(path), flags, 0o666)
 
 
@@ -22,7 +22,7 @@ def write_new_config(path: Path, *, nodes: int, spares: int, base_port: int | No
     """Write a cluster file with a new cluster id and free ports. Raises ConfigError if the result is invalid."""
     cluster_id, count = f"local-{secrets.token_hex(4)}", nodes + spares
     ports = free_pairs(count) if base_port is None else fixed_ports(base_port, count)
-    # Metrics ports are not derived from the base port, because they might then take the ports of the next cluster.
+    # Metrics use any free ports. Ports counted from `base_port` could collide with those of another local cluster.
     metrics_ports = [port for port in free_ports(3 * count) if all(port not in pair for pair in ports)]
     text = render_local(cluster_id=cluster_id, ports=ports, metrics_ports=metrics_ports, spares=spares)
     text += f"\n{settings}\n" if settings else ""
@@ -32,7 +32,7 @@ def write_new_config(path: Path, *, nodes: int, spares: int, base_port: int | No
 
 
 def load_matching_config(path: Path, *, nodes: int | None, spares: int | None, base_port: int | None) -> ClusterConfig:
-    """Load a cluster file, and raise ConfigError if it differs from any of the arguments that is not None."""
+    """Load a cluster file. Raises ConfigError if its size or ports differ from the arguments; None accepts any."""
     config = load(path)
     sizes = {"nodes": len(config.nodes) - len(config.spares), "spares": len(config.spares)}
     for what, wanted in (("nodes", nodes), ("spares", spares)):

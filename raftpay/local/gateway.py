@@ -14,7 +14,7 @@ from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster
 from raftpay.local.files import create_owned
 from raftpay.local.ports import LOOPBACK, free_ports
 
-# The grace period is short: the nodes stop before the gateway, so requests in progress cannot be answered anyway.
+# How long a stopping gateway waits for open requests. It is short, because the nodes have already stopped by then.
 _GRACE_S: Final = 0.2
 
 

@@ -28,7 +28,7 @@ class NodeState(StrEnum):
 
 @dataclass(slots=True)
 class ProcessHandle:
-    """Controls the current process of one node, through the handle that started it."""
+    """Controls the current process of one node, through its `subprocess.Popen` object."""
 
     name: str
     log: Path
@@ -37,7 +37,7 @@ class ProcessHandle:
     state: NodeState = NodeState.STOPPED
     # The offset in the log file at which the output of the current process begins.
     log_start: int = 0
-    # The child closes this pipe once it has arranged to die with its parent.
+    # The read end of a pipe. The node closes the other end once it has arranged to die with its parent (parent.py).
     guard: int | None = None
     # The injected slowness, which lasts until `cure`, even across restarts of the process.
     sickness: Sickness = HEALTHY
@@ -93,7 +93,7 @@ class ProcessHandle:
             self.state = NodeState.KILLED
             self.process.kill()
             self.process.wait()
-        # Death by SIGTERM counts as a clean stop, because a node that has only just started has no handler yet.
+        # An exit by SIGTERM is a clean stop too, because a node that has just started has no signal handler yet.
         if self.state is NodeState.STOPPED and self.process.returncode not in (0, -signal.SIGTERM):
             self.state = NodeState.DIED
         return self.state is not NodeState.KILLED

@@ -1,8 +1,8 @@
 """Ensures that a node of a local cluster never outlives its supervisor. `raftpay node run` calls this module.
 
 On Linux, a child can choose a signal to receive when its parent dies (prctl PR_SET_PDEATHSIG). This module chooses
-SIGKILL, because that also reaches a node paused with SIGSTOP, which no pipe or socket would. For the node it is no
-worse than a power failure. On other systems a thread watches the parent, so a paused node ends only once it resumes.
+SIGKILL, which ends even a node that is paused with SIGSTOP. That is safe, because a node must survive a power failure
+anyway. On other systems a thread watches the parent, so a paused node ends only once it resumes.
 """
 
 import ctypes

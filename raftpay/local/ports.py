@@ -22,7 +22,7 @@ _RANGE_MIN: Final = 2_000
 _TRIES: Final = 2_000
 _SHARES: Final = 16
 LOOPBACK: Final = "127.0.0.1"
-# Recently returned ports are tried last, because their programs may not have started yet, or may be restarting.
+# The ports that were returned recently. They are tried last, because a port also looks free while its node is down.
 _recent: Final[deque[int]] = deque(maxlen=256)
 
 
@@ -32,7 +32,7 @@ def free_ports(count: int) -> list[int]:
     # If the ephemeral range covers nearly all ports, bind to port 0 and let the kernel choose.
     candidates = iter([0] * _TRIES)
     if below - _LOWEST >= _RANGE_MIN:
-        # Each process searches its own share of the ports, because a port is not reserved until its node starts.
+        # Each process uses only every 16th port, offset by its pid, so that parallel runs rarely pick the same one.
         own_share = range(_LOWEST + os.getpid() % _SHARES, below, _SHARES)
         candidates = iter(sorted(random.SystemRandom().sample(own_share, len(own_share)), key={*_recent}.__contains__))
     with ExitStack() as held:
@@ -50,8 +50,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def fixed_ports(base_port: int, nodes: int) -> list[tuple[int, int]]:
-    """Return each node's peer and client port, counting from base+1 and base+101. Raises ConfigError if one is
-    taken."""
+    """Return each node's (peer, client) ports, from base+1 and base+101 up. Raises ConfigError if one is taken."""
     highest = base_port + 100 + nodes
     if base_port < 1 or highest > 65535:
         raise ConfigError(
@@ -77,5 +76,5 @@ def _ephemeral_low() -> int:
     try:
         return int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        # If the ephemeral range cannot be read, assume the Linux default. Other systems begin higher.
+        # This is where Linux begins its ephemeral ports by default. Other systems begin higher.
         return 32_768

@@ -18,7 +18,7 @@ from raftpay.relay.webhook import check_url
 from raftpay.storage.ownership import open_or_create
 
 _ENDPOINT_NAME: Final = "up"
-# A stopping relay waits this long for its receiver and for the nodes. Then it is cancelled again.
+# How long a cancelled relay may take to finish its last requests, before it is cancelled again.
 _STOP_S: Final = 1.0
 
 
@@ -47,7 +47,7 @@ class LocalRelay:
         """Start sending. Call this once the cluster is ready."""
         if self._url is not None:
             webhook_secret(self._cluster.directory)
-            # Plain HTTP is allowed, because a developer's receiver may be in a container.
+            # Allow plain HTTP to any host, because a developer's receiver may run in a container, and not on loopback.
             webhook = Webhook(url=self._url, after="start", secret_file=SECRET_NAME, internal=False, allow_http=True)
             self._task = asyncio.create_task(self._run(Endpoints(webhook={_ENDPOINT_NAME: webhook})))
 

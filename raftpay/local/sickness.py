@@ -21,8 +21,7 @@ _STRENGTHS: Final = {
 
 
 class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Describes how a node's machine is slowed. The defaults mean healthy. Raises ConfigError for a value out
-    of range."""
+    """Describes how a node is slowed. The defaults mean healthy. Raises ConfigError for a value out of range."""
 
     # The delay added to each fsync.
     disk_ms: float = 0
@@ -30,8 +29,7 @@ class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     cpu_percent: float = 100
     # The delay added to each message between the node and its peers, both ways. Client connections are not slowed.
     link_ms: float = 0
-    # The chance that a message to or from a peer is lost, which stalls the connection as it would stall TCP. At 100
-    # the link is cut.
+    # The chance that a message to or from a peer is lost. As in TCP, a loss stalls the connection. 100 cuts the link.
     loss_percent: float = 0
     # The nodes whose links to this node are slow or lossy. Empty means all nodes.
     peers: tuple[str, ...] = ()
@@ -51,7 +49,7 @@ class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 HEALTHY: Final = Sickness()
-# `raftpay local slow` and `raftpay drill gray` use these strengths unless the user gives others.
+# The slowness that `raftpay local slow` and `raftpay drill gray` inject unless the user gives other values.
 USUAL: Final = Sickness(disk_ms=50, cpu_percent=10, link_ms=25, loss_percent=5)
 
 
@@ -70,7 +68,7 @@ class Symptoms(Struct, frozen=True):
     cpu_share: float = 1
     # The slow or lossy links, keyed by the peer's name.
     links: dict[str, Link] = {}
-    # The peers that this node's messages do not reach, and those whose messages do not reach this node.
+    # `cut_to` has the peers that this node cannot send to, and `cut_from` those that it cannot receive from.
     cut_to: frozenset[str] = frozenset()
     cut_from: frozenset[str] = frozenset()
 
@@ -96,7 +94,7 @@ def describe_cut(names: Sequence[str], others: Sequence[str], one_way: str | Non
 def symptoms_of(name: str, sicknesses: Mapping[str, Sickness], cuts: Collection[tuple[str, str]] = ()) -> Symptoms:
     """Return the faults that the node `name` must inject, given the sickness of every node and the cut links.
 
-    A process delays only what it sends, so both ends of a slow link get symptoms.
+    A node can delay only the messages that it sends. So a link is slowed here even if only the peer is sick.
     """
     links = {}
     cut_to = {receiver for sender, receiver in cuts if sender == name}

@@ -71,9 +71,8 @@ class Supervisor:
     async def run(self, *, before_stop: Callable[[], Awaitable[None]] | None = None) -> SupervisorExit:
         """Start the nodes, wait until they serve, and watch them until asked to stop. No process is left running.
 
-        `before_stop` ends what still needs the nodes.
-
-        Raises LocalClusterError if the directory is in use, or if a node dies before the cluster is ready.
+        `before_stop` is awaited before the nodes are stopped, to shut down anything that depends on them. Raises
+        LocalClusterError if the directory is in use, or if a node dies before the cluster is ready.
         """
         cluster = self._cluster
         loop = asyncio.get_running_loop()
@@ -105,7 +104,7 @@ class Supervisor:
         await asyncio.wait((ready, asked), return_when=asyncio.FIRST_COMPLETED)
         asked.cancel()
         if not ready.done():
-            # The waiting thread will raise once it notices that the cluster has stopped. That exception is ignored.
+            # A stop was requested first, so `wait_ready` will raise. Retrieve its exception, or asyncio would log it.
             ready.add_done_callback(lambda task: task.cancelled() or task.exception())
             return
         self._on_ready(ready.result())
@@ -236,12 +235,12 @@ class Supervisor:
             try:
                 done.append(self._do_to(name, request, leader))
             except LocalClusterError as error:
-                # The caller must learn which nodes were affected before the failure.
+                # Put the messages for the nodes that were already handled in front of the error.
                 raise LocalClusterError("\n".join([*done, str(error)])) from error
         return self._answer(node=names[0], message="\n".join(done))
 
     def _resolve(self, nodes: Sequence[str], leader: str | None) -> list[str]:
-        """Replace the word "leader" with its name. Raises for an unknown node, before anything is done."""
+        """Return the node names, with the word "leader" replaced by the leader's name. Raises for an unknown node."""
         if "leader" in nodes and leader is None:
             raise LocalClusterError("no node leads at the moment: name the node, or try again")
         names = (leader if node == "leader" and leader is not None else node for node in nodes)
@@ -281,8 +280,7 @@ class Supervisor:
             case "cure":
                 message = f"{name} is cured" if str(cluster.sickness(name)) else f"{name} was not slowed"
                 cluster.cure(name)
-                # List the nodes that are still slowed, because "leader" may now mean another node than the one that was
-                # slowed.
+                # Name the nodes that are still slow. If the leader has changed, `cure leader` hit the wrong node.
                 message += self._still_sick()
             case "wipe":
                 cluster.wipe(name, force=request.force)
@@ -303,7 +301,7 @@ class Supervisor:
         try:
             answer = self._cluster.wait_answer(name, timeout_s=_START_WATCH_S)
         except LocalClusterError:
-            # The caller gets this error, so the watcher need not report the node's death again.
+            # Mark the node's death as reported, because the caller gets this error. `_watch` then stays quiet.
             self._reported.add(name)
             raise
         return f"{name} runs (process {self._cluster.pid(name)}), {answer.role} in term {answer.term}"

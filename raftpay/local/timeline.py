@@ -22,7 +22,7 @@ ACTIONS_NAME: Final = "actions.jsonl"
 # One read takes at most this much from the end of each file, which is several thousand lines.
 READ_BYTES_MAX: Final = 1024 * 1024
 ACTION: Final = "action"
-# Each of these kinds of events may lead to the later ones.
+# Kinds of events, with causes before their effects. Events of the same millisecond are sorted in this order.
 _CAUSES: Final = (ACTION, "pre_vote", "campaign", "steps_down", "vote", "elected")
 _EVENT_LINE: Final = re.compile(
     r"(\S+) \w+ raft (.*) event=(\w+) term=(\d+) last_index=(\d+) last_term=(\d+) commit_index=(\d+)"
@@ -34,12 +34,12 @@ _TIME: Final = re.compile(r'(?:\{"time": "|--- )?(\d{4}-\d\d-\d\d[T ][\d:.]+Z)')
 class ClusterEvent(Struct, frozen=True):
     """One line of a local cluster's timeline. The term and the indexes are the node's own, just after the event.
 
-    time_s: seconds since the Unix epoch; in a report, since the first acknowledgement.
+    time_s: seconds since the Unix epoch; in a drill's report, since the first acknowledged payment.
     node: the node that logged it; "" for something that a tester did.
     kind: `action` for something that a tester did, `error`, or one of Raft's events: `pre_vote`, `campaign`, `vote`,
         `refusal`, `elected`, `follows`, `steps_down`, `peer_lost`, `peer_back`, `overwritten`, `catching_up` and
         `caught_up`.
-    text: what happened, in words for people. They may change.
+    text: what happened, in words for people. The wording may change between releases.
     last_index, last_term: the last entry in the node's log, and the term in which a leader wrote it.
     """
 
@@ -75,9 +75,9 @@ def log_path(directory: Path, name: str) -> Path:
 
 
 def record_action(directory: Path, text: str) -> None:
-    """Add something that a tester did to the timeline. The text before a colon must be short enough for a chart."""
-    time_s = time.time_ns() // 1_000_000 / 1000  # Nodes log whole milliseconds too.
-    # A tester may have filled the disk or deleted the directory. The action must take place even then.
+    """Add a tester's action to the timeline. Keep `text` short up to its first colon: charts use that as a label."""
+    time_s = time.time_ns() // 1_000_000 / 1000  # Cut to milliseconds, to sort correctly among the nodes' log lines.
+    # Ignore a failure to record the action, because the tester may have filled the disk or deleted the directory.
     with contextlib.suppress(OSError), open(directory / ACTIONS_NAME, "ab", opener=create_owned) as file:
         file.write(msgspec.json.encode(ClusterEvent(time_s, "", ACTION, text)) + b"\n")
 
@@ -111,7 +111,7 @@ class TimelineReader:
         """Return the events since the last call, oldest first. The first call returns the most recent ones."""
         events = []
         for line in self._new_lines(self._actions):
-            # A full disk may have left half a line.
+            # Skip a line that cannot be decoded. A full disk may have cut it short.
             with contextlib.suppress(msgspec.DecodeError):
                 events.append(msgspec.json.decode(line, type=ClusterEvent))
         for name, path in self._logs.items():
@@ -123,14 +123,14 @@ class TimelineReader:
         try:
             with path.open("rb") as file:
                 size, offset = file.seek(0, os.SEEK_END), self._offsets.get(path, 0)
-                # A file that has shrunk was emptied or replaced.
+                # If the file is now shorter than our offset, it was emptied or replaced, so read it from the start.
                 offset = offset if offset <= size else 0
                 start = file.seek(max(offset, size - READ_BYTES_MAX))
                 *lines, unfinished = file.read(size - start).split(b"\n")
         except FileNotFoundError:
             return []
         self._offsets[path] = size - len(unfinished)
-        # After a jump to the end of a long file, the first line is incomplete.
+        # If we skipped ahead to the last READ_BYTES_MAX bytes, the first line is incomplete, so drop it.
         return [line.decode(errors="replace") for line in lines[start > offset :]]
 
 
@@ -139,7 +139,7 @@ def _seconds(text: str) -> float:
 
 
 def _parse(name: str, line: str) -> ClusterEvent | None:
-    """Return the event in a line of a node's log, or None. A log also has lines in no format, such as a traceback."""
+    """Return the Raft event or error in a line of a node's log, or None for any other line."""
     with contextlib.suppress(ValueError, msgspec.DecodeError):
         if line.startswith("{"):
             one = msgspec.json.decode(line, type=_JsonLine)
@@ -156,7 +156,7 @@ def _parse(name: str, line: str) -> ClusterEvent | None:
 
 
 def _raw_events(name: str, lines: list[str]) -> Iterator[ClusterEvent]:
-    """Yield an event for each line. A line without a later time of its own stays with the line before it."""
+    """Yield an event for each log line. A line with no time, or an earlier time, gets that of the line before it."""
     time_s = 0.0
     for line in lines:
         if found := _TIME.match(line):

@@ -120,7 +120,7 @@ class Operation(Generic[RequestType, Reply]):
     kind: RetryKind
     look_at = ""
 
-    # The type checker cannot infer the reply type from `X | None`, so such operations have an explicit annotation.
+    # `reply` may be a union such as `X | None`. The type checker cannot infer `Reply` then, so annotate the operation.
     def __init__(self, request: type[RequestType], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
         self.request, self.reply, self.role, self.sentence = request, reply, role, sentence
 
@@ -153,7 +153,8 @@ class Scan(Query[RequestType, Reply]):
 class Write(Operation[RequestType, Reply]):
     """An operation that changes something.
 
-    `look_at` is None if the request is idempotent. Otherwise it tells a caller with an unknown outcome where to check.
+    `look_at` is None if the request is idempotent. Otherwise it names what to check after an unknown outcome, such as
+    "the account", and appears in the client's error message.
     """
 
     def __init__(
@@ -170,7 +171,7 @@ class Write(Operation[RequestType, Reply]):
 
 
 class Operations:
-    """The table of all operations. Every change is in the logs of a majority before its reply is sent."""
+    """The table of all operations. A node replies to a write only after a majority has the write in its log."""
 
     create_accounts = Write(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", look_at=None)
     create_transfers = Write(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", look_at=None)
@@ -371,6 +372,6 @@ class Operations:
     )
 
 
-OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each operation has its own types.
+OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
     name: row for name, row in vars(Operations).items() if isinstance(row, Operation)
 }

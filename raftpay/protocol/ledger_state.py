@@ -13,17 +13,17 @@ from raftpay.protocol.status import NodeStatus
 
 
 class LedgerState(StrEnum):
-    """What one node knows about its ledger. A client that can choose between clusters prefers the earlier states."""
+    """The state of a ledger, as one node sees it. The states are listed best first, as a client ranks clusters."""
 
     # The ledger is open, and no other cluster has taken over.
     LIVE = "live"
-    # The ledger is open, but the node has not confirmed in the backup target that it is still the primary.
+    # The ledger is open, but the node has not yet checked the backup target for a cluster that has taken over.
     UNCONFIRMED = "unconfirmed"
     # The ledger was restored from a backup, and is read-only until an admin opens it.
     UNOPENED = "unopened"
-    # The leader's lease has run out, so another cluster may have taken over.
+    # The leader could not renew its lease in the backup target, so another cluster may have taken over.
     FENCED = "fenced"
-    # The node knows no leader, or has no data yet. It may be the remainder of a cluster that was replaced.
+    # The node knows no leader, or has no data yet. It may be left over from a cluster that was replaced.
     LEADERLESS = "leaderless"
     # The ledger is a read-only replica that follows the backup of another cluster.
     STANDBY = "standby"
@@ -36,7 +36,7 @@ class LedgerState(StrEnum):
         return list(LedgerState).index(self)
 
 
-# In these states a node may answer queries and name its lineage, although the live ledger is in another cluster.
+# In these states a node still answers queries, but another cluster might have the live ledger.
 MAYBE_STALE: Final = (LedgerState.UNCONFIRMED, LedgerState.UNOPENED, LedgerState.FENCED)
 _BY_NAME: Final = {state.value: state for state in LedgerState}
 

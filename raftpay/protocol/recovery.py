@@ -4,8 +4,8 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-# These bound how long the primary must be silent before a standby promotes itself. The minimum allows for an idle
-# cluster, which logs only every ten seconds and may change its leader meanwhile.
+# The range and default of the time for which a primary must be silent before its standby promotes itself. An idle
+# primary writes to its log only every ten seconds, and the minimum leaves room for an election on top of that.
 SILENCE_S_MIN: Final = 20.0
 # With a synchronous backup an idle cluster logs every two seconds, and a needless promotion loses nothing.
 SYNCHRONOUS_SILENCE_S_MIN: Final = 6.0
@@ -16,41 +16,41 @@ SILENCE_S_MAX: Final = 86_400.0
 class ShippingInfo(Struct, frozen=True):
     """The state of the continuous backup, as one node sees it."""
 
-    # True if uploading the backup is currently this node's task.
+    # True if this is the node that currently uploads the backup.
     is_shipping: bool
-    # This long ago, the backup last contained everything that the node had applied.
+    # The seconds since the backup last contained everything that this node had applied.
     behind_s: float
-    # This says why the backup is stalled, or is "".
+    # Why the backup is stalled, or "".
     problem: str
-    # False if the backup has not been complete since the node started. `behind_s` then counts from the start.
+    # False if the backup has lagged ever since the node started. `behind_s` is then the time since that start.
     has_caught_up: bool = True
-    # This describes a damaged backup object that this node has found and cannot replace, or is "".
+    # A description of a damaged backup object that this node has found and cannot replace, or "".
     damage: str = ""
-    # This says why this node has been unable to back up for some seconds, even if that is not its task, or is "".
+    # Why this node has been unable to use the backup target for some seconds, or "". Any node can report this.
     failure: str = ""
-    # This is when `backup verify` last rebuilt this ledger: 0 for never, or None if the node does not know.
+    # The time at which `backup verify` last rebuilt this ledger from the backup: 0 for never, None if unknown.
     verified_ns: int | None = None
 
 
 class EpochInfo(Struct, frozen=True):
-    """The ledger's current epoch, which is its life between two recoveries. `number` grows by one with each restore."""
+    """The ledger's current epoch. An epoch begins at bootstrap and with each restore, which adds one to `number`."""
 
     number: int = 1
     # True if the ledger accepts writes.
     is_open: bool = True
-    # This is the time of the last event that was restored, or 0 if the ledger began empty.
+    # The time of the last event that was restored, or 0 if the ledger began empty.
     time: int = 0
-    # The lineage starts at 0, and changes whenever a recovery may have lost payments.
+    # An id by which clients notice a loss of data. It starts at 0, and changes if a recovery may have lost payments.
     lineage: int = 0
     # True if another cluster has taken over.
     is_ended: bool = False
-    # This is the bootstrap id of the cluster that the ledger was restored from. It is 0 if the ledger began empty, or
-    # if the node runs an older release.
+    # The bootstrap id of the cluster that the ledger was restored from. It is 0 if the ledger began empty, or if the
+    # node runs an older release.
     origin_id: int = 0
     # True for a test copy (`restore --copy`), in which payments are not real.
     is_copy: bool = False
-    # True if gateways may write: the lineage is 0, or `raftpay admit` has been run. It is None in a greeting, while a
-    # member runs an older release, or if an older release made the recovery.
+    # Whether gateways may write. After a recovery that may have lost payments, it is False until `raftpay admit`. It is
+    # None in a handshake reply, while a member runs an older release, and if an older release made the recovery.
     is_admitted: bool | None = None
 
 
@@ -87,32 +87,33 @@ class LossInfo(Struct, frozen=True):
 
 
 class Welcome(EpochInfo, frozen=True):
-    """The reply to a greeting: the fields of EpochInfo, and what a client needs to find the live ledger.
+    """A node's handshake reply: the fields of EpochInfo, and what a client needs to find the live ledger.
 
     `standing`, `founding_id` and `members_index` mean the same as in NodeStatus. Older releases omit all fields below.
     """
 
     standing: str = ""
     founding_id: int = 0
-    # These are the bootstrap ids of the clusters that this ledger descends from.
+    # The bootstrap ids of the clusters that this ledger was restored from, directly or through other clusters.
     ancestors: tuple[int, ...] = ()
     members_index: int = 0
-    # These are the client addresses of the cluster's members.
+    # The client addresses of the cluster's members.
     members: tuple[str, ...] = ()
-    # The caller may call the operations of these roles.
+    # The names of the roles whose operations the caller is allowed to use.
     roles: tuple[str, ...] = ()
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):
     """The cluster that will be closed permanently when a restored ledger is opened."""
 
-    # This is the bootstrap id of that cluster.
+    # The bootstrap id of the cluster that will be closed.
     founding_id: int
-    # This maps its nodes' names to their peer addresses, if its backup lists them.
+    # The peer address of each of that cluster's nodes, by name. Empty if its backup does not list them.
     nodes: dict[str, str]
-    # This is the time of its last backup, or 0 if there is none.
+    # The time of that cluster's last backup, or 0 if there is none.
     time: int
-    # True if that cluster watches this backup target. Otherwise opening the restored ledger cannot stop it.
+    # True if that cluster checks the backup target for a successor. If it does not, it could keep taking payments after
+    # the restored ledger is opened.
     is_fenced: bool
 
 
@@ -120,10 +121,10 @@ class Opening(Struct, frozen=True):
     """A preview of what opening a restored ledger will do."""
 
     epoch: EpochInfo
-    # This many holds will expire at once. `due` has the ids of the first thousand, earliest first.
+    # How many overdue holds will expire as soon as the ledger opens. `due` has the first 1,000 ids, earliest first.
     due_count: int
     due: list[str]
-    # No cluster is replaced (None) if the ledger is a test copy or has no backup target.
+    # The cluster that opening will close. None if the ledger is a test copy or has no backup target.
     predecessor: Predecessor | None = None
 
 
@@ -133,12 +134,12 @@ class ArmingInfo(Struct, frozen=True, kw_only=True):
     # The state is `armed`, `paused` or `promoting`, and `by` names the caller who armed the standby.
     state: str
     by: str
-    # True if the standby also admits gateways' writes when it promotes itself.
+    # True if gateways may write right after the promotion, without `raftpay admit`.
     admits: bool
-    # The primary must be silent for `silence_s`, and has been silent for `silent_s` so far.
+    # The standby takes over after the primary has been silent for `silence_s`. `silent_s` is the silence so far.
     silence_s: float
     silent_s: float
-    # This says what else keeps the standby from taking over, or is "".
+    # What keeps the standby from taking over, apart from waiting for the primary's silence, or "".
     held_back: str
 
 
@@ -146,33 +147,33 @@ class FollowingInfo(Struct, frozen=True):
     """The progress of a standby that follows the primary's backup at the URL `source`."""
 
     source: str
-    # This is the last entry of the primary's log that the standby has applied.
+    # The index of the last entry of the primary's log that the standby has applied.
     index: int
-    # This is when that entry was backed up, or 0 if unknown. Only the standby's leader knows it.
+    # The time at which the primary backed up the entry `index`, or 0 if unknown. Only the standby's leader knows it.
     time: int
-    # This says why the standby is making no progress, or is "".
+    # Why the standby is making no progress, or "".
     problem: str
     # True if another cluster has replaced the primary that this standby follows.
     is_orphaned: bool = False
     # True if this standby trusts different certificate authorities than the primary.
     has_other_cas: bool = False
-    # This is None if the standby is not armed to promote itself. Only the standby's leader knows it.
+    # The state of automatic promotion, or None if that is off. Only the standby's leader reports it.
     arming: ArmingInfo | None = None
 
 
 class RejoinState(Struct, frozen=True, kw_only=True):
     """One node's progress in `raftpay standby rejoin`, which turns its cluster into a standby of the live one."""
 
-    # These two are the bootstrap ids of the node's current data, and of the new data prepared next to it.
+    # `founding_id` is the bootstrap id of the node's current data, and `ready` that of the new data restored beside it.
     founding_id: int
     ready: int
     source: str
-    # `live` is the bootstrap id of the live ledger, and `index` its last entry in the backup at `source`.
+    # `live` is the bootstrap id of the live cluster. `index` is that cluster's last log entry in the backup `source`.
     live: int
     index: int
     # True if the node's data was restored from the live ledger.
     is_standby: bool
-    # True if the node also knows which backup to follow.
+    # True if the node's data was restored from the live ledger, and the node knows which backup to follow.
     follows: bool
-    # This is where the node's old data was moved, or "".
+    # The path to which the node's old data was moved, or "".
     aside: str

@@ -24,16 +24,16 @@ class RelayProgress(Struct):
 
     # The endpoint has confirmed all events up to this cursor.
     cursor: Word = ""
-    # The endpoint has been told of all data losses before this lineage.
+    # The ledger lineage that the endpoint last heard of. If the ledger's differs, the relay must announce a data loss.
     lineage: Word | None = None
-    # This is the `replay_time` of the last replay order that the relay carried out.
+    # The `RelayOrders.replay_time` of the last order to resend events that the relay has carried out.
     replayed: Nanoseconds = 0
-    # This is the time of the oldest unconfirmed event, or 0 if there is none.
+    # The time of the oldest event that the endpoint has not confirmed, or 0 if there is none.
     waiting_since: Nanoseconds = 0
     # `error` and `error_time` describe the last failed delivery.
     error: Sentence = ""
     error_time: Nanoseconds = 0
-    # This is the cursor of the oldest event whose delivery is failing now, or "".
+    # The cursor of the oldest event whose delivery is failing now, or "".
     event: Word = ""
     # True if delivery is not retried until an operator steps in.
     is_stopped: bool = False
@@ -43,33 +43,36 @@ class RelayReport(Struct, frozen=True):
     """A relay's periodic report about the endpoint `name`."""
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.-]+\Z", max_length=WORD_LENGTH_MAX)]
-    # This hash identifies which events the endpoint gets, and where they are sent.
+    # A hash that identifies which events the endpoint gets, and where they are sent.
     target: Annotated[str, Meta(pattern=r"^[0-9a-f]+\Z", max_length=32)]
-    # This identifies the reporting relay, as HOST/ID.
+    # The relay that sends this report, as HOST/ID.
     holder: Word
-    # If this is None, the relay only asks for the stored record.
+    # The progress to store. With None, nothing is stored, and the relay only reads the endpoint's record.
     progress: RelayProgress | None = None
-    # This is the `time` of the last stored record that the relay has seen.
+    # The `time` of the last RelayRecord that the relay has seen. Only a relay that has seen the newest can take over.
     known: Nanoseconds = 0
     # True if the relay is stopping, so that another relay may take over at once.
     is_leaving: bool = False
-    # This is an earlier `target` of the same endpoint, whose record should be deleted.
+    # The `target` hash that this endpoint had before it was reconfigured. The cluster deletes that old record.
     replaces: Word = ""
 
 
 class RelayOrders(Struct, frozen=True):
-    """What operators have told the relay of an endpoint to do. `time` is when the last order was given."""
+    """The orders that operators have given for one endpoint. `time` is the time of the last order."""
 
     time: int = 0
-    # These are the cursors of events that must not be sent.
+    # The cursors of events that must not be sent.
     skips: tuple[str, ...] = ()
-    # At `replay_time`, an operator last asked to resend all events from the time `replay_from` on.
+    # The last order to resend events: it was given at `replay_time`, for all events since the time `replay_from`.
     replay_time: int = 0
     replay_from: int = 0
 
 
 class RelayRecord(Struct, frozen=True):
-    """An endpoint's last accepted report, as stored. `owner` names its caller; `is_held` means its lease is active."""
+    """The last accepted report about an endpoint, as the cluster stores it.
+
+    `owner` is the name under which the relay logged in. `is_held` is true while the relay `holder` serves the endpoint.
+    """
 
     owner: str
     name: str
@@ -82,7 +85,10 @@ class RelayRecord(Struct, frozen=True):
 
 
 class ClusterLease(Struct, frozen=True):
-    """The cluster's lease from its backup target. It lasts `length_s`, and no successor can open within `left_s`."""
+    """The lease under which a primary takes payments. No other cluster can take over before it has run out.
+
+    `length_s` is its full length, and `left_s` the time that remains.
+    """
 
     length_s: float
     left_s: float
@@ -92,13 +98,13 @@ class RelayReply(Struct, frozen=True):
     """The cluster's reply to a relay's report, with the ledger's current lineage."""
 
     lineage: int = 0
-    # False if the cluster does not store this endpoint's position, or not yet.
+    # False if the cluster has not stored the reported position, for example because the caller lacks the relay right.
     is_kept: bool = True
     record: RelayRecord | None = None
-    # If there is no record, this may be the same endpoint's record under another token or target, or one that is kept
-    # only in memory.
+    # If `record` is None, a similar record from which the relay can start. It is the endpoint's record from before its
+    # token or target changed, or a position that the node keeps only in memory.
     namesake: RelayRecord | None = None
-    # This is None if the cluster runs without a lease.
+    # The cluster's lease, or None if the cluster runs without one.
     cluster_lease: ClusterLease | None = None
 
 

@@ -1,7 +1,7 @@
 """The reply types for totals, members and access, and the records that a node can return with the reply to a write.
 
-Returned records are what a lookup would find right after the write, and save a gateway a round trip. A client asks for
-them by adding RECORDS_SUFFIX to the method's name. The node may always leave them out.
+Such a record is what a lookup would find right after the write, so it saves the gateway a round trip. A client asks for
+records by adding RECORDS_SUFFIX to the method's name. The node is free to leave them out.
 """
 
 from datetime import datetime, timedelta, timezone
@@ -38,13 +38,13 @@ class MemberInfo(Struct, frozen=True):
     match_index: int | None
     zone: str = ""
     is_spare: bool = False
-    # This names the member whose place this one is about to take.
+    # The name of the member that this one is about to replace, or "".
     replaces: str = ""
-    # This names the spare that took this member's vote while it was gone.
+    # The name of the spare that became a voter in place of this member while it was down, or "".
     replaced_by: str = ""
-    # This is the newest command version that the member supported when last seen, or 0 if unknown.
+    # The newest command version that the member supported when it was last seen, or 0 if unknown.
     command_version: int = 0
-    # This says in what respect the member did clearly worse than the others in the last second, or is "".
+    # Why this member is much slower than the others, such as a slow disk or slow links, or "" if it is not.
     sickness: str = ""
 
 
@@ -123,13 +123,15 @@ Record = TypeVar("Record")
 class ReturnedRecords(Struct, Generic[Record], array_like=True, frozen=True, gc=False):
     """The records that a write affected, which the node appends to the write's reply on request."""
 
-    # This is the caller's name as the ledger has recorded it.
+    # The caller's name as the ledger has recorded it.
     by: str
-    # This has the recorded decimals of the currencies that occur in `items`.
+    # The number of decimals of each custom currency that occurs in `items`, by code.
     units: dict[str, int]
-    # Each event that is in effect has its record here. A new transfer or transaction without flags has only each leg's
-    # currency, since the rest is in the request and reply. A transfer whose id failed earlier has the result number of
-    # that refusal, and any other event has None. close_period has one item, the period lock.
+    # One item for each event of the write (for close_period, the period lock):
+    # - for a new transfer or transaction without flags, the currency of each leg, since the client knows the rest;
+    # - for any other event that is in effect, its full record;
+    # - for a transfer whose id was refused earlier, the result number of that refusal;
+    # - otherwise None.
     items: list[Record | list[str] | int | None]
 
 

@@ -30,8 +30,8 @@ from raftpay.protocol.recovery import (
 )
 from raftpay.protocol.relays import Nanoseconds, RelayAction, RelayReport, Word
 
-# This says how fresh a read must be. "linearizable" sees every write acknowledged before it was sent, and "local" sees
-# whatever the node has applied. With a number, only writes of the last so many seconds may be missing.
+# How fresh a read must be. "linearizable" sees every write acknowledged before the read was sent. "local" sees whatever
+# the node has applied. A number is the most seconds by which the answer may be out of date.
 Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 
 PAUSE_S_MAX: Final = 7 * 86_400
@@ -67,7 +67,7 @@ class ReadRequest(Request, kw_only=True, frozen=True):
 
 
 class NewAccounts(Request, frozen=True):
-    """Creates accounts, optionally only after the write with the message id `after` has taken effect."""
+    """Creates accounts. `after` orders this request behind an earlier write, as in NewTransfers."""
 
     events: Annotated[list[Account], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
@@ -85,15 +85,15 @@ class NewTransfers(Request, frozen=True):
 
 
 class ReplayRequest(Request, frozen=True):
-    """Replays events that a recovery has lost. All steps together may have 8,190 events."""
+    """Applies operations again that a recovery has lost. Each step is one operation; the limit is 8,190 events."""
 
     steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
-    # This is the ledger's time when the steps were planned.
+    # The ledger's time when the steps were planned. If another replay has run since then, no step is applied.
     planned_at: Unsigned
 
 
 class NewTransactions(Request, frozen=True):
-    """Creates transactions with up to 8,190 legs in total, optionally only after the write with the id `after`."""
+    """Creates transactions with up to 8,190 legs in total. `after` is as in NewTransfers."""
 
     events: Annotated[list[Transaction], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
@@ -146,9 +146,9 @@ class RelatedRequest(ReadRequest, frozen=True):
 
 
 class BalancesRequest(ReadRequest, frozen=True):
-    """Asks for one part of a balance report: the groups whose names are greater than `after` and at most `until`.
+    """Asks for one part of a balance report. The report sums accounts in groups, which are ordered by name.
 
-    These two fields replace the query's limit and cursor.
+    Only groups whose names are above `after` and at most `until` are summed. The query's limit and cursor are not used.
     """
 
     query: BalancesQuery
@@ -174,7 +174,7 @@ class BalanceAt(ReadRequest, frozen=True):
 class ChangesRequest(ReadRequest, frozen=True):
     """Asks for the events of the change feed that follow a given position."""
 
-    # This is a cursor, "start", "end" or "@NANOSECONDS".
+    # Where to begin: a cursor, "start", "end" or "@NANOSECONDS".
     after: str = "start"
     limit: Annotated[int, Meta(ge=1, le=QUERY_LIMIT_MAX)] = 1000
     # If there is no event yet, the node waits up to this long for one.
@@ -184,7 +184,7 @@ class ChangesRequest(ReadRequest, frozen=True):
 class PackedChangesRequest(ChangesRequest, frozen=True):
     """Asks for events of the change feed, with transfers packed as columns."""
 
-    # If True, a cursor from before a data loss stays valid as long as its own event survived.
+    # If True, a cursor stays valid after a loss of data, unless the event at that cursor was lost.
     rewinds: bool = False
 
 
@@ -211,11 +211,11 @@ class NewMember(Request, frozen=True):
 
 
 class PlacedMember(NewMember, frozen=True):
-    """Adds a member with its placement. Nodes of release 0.3.0 reject these extra fields, even if they are empty."""
+    """Adds a member as a spare, in a zone or as a replacement. Release 0.3.0 rejects these fields, even if empty."""
 
     is_spare: bool = False
     zone: str = ""
-    # This names the existing member that the new one replaces.
+    # The name of the existing member that the new one replaces, or "".
     replaces: str = ""
 
 
@@ -258,7 +258,7 @@ class Token(Request, frozen=True):
 
 
 class Greeting(Request, frozen=True):
-    """Opens a session by stating the lineage of the ledger that the client knows, or None if it knows none yet."""
+    """The client's handshake. It states the lineage of the ledger that the client knows, or None if it knows none."""
 
     lineage: Unsigned | None = None
 
@@ -266,7 +266,7 @@ class Greeting(Request, frozen=True):
 class OpenLedgerRequest(Request, frozen=True):
     """Opens a restored ledger for writes."""
 
-    # This is the bootstrap id of the cluster to close permanently. It is required if that cluster may still be up.
+    # The bootstrap id of the cluster to close permanently. It is required unless that cluster is known to be down.
     replaces: Unsigned | None = None
 
 
@@ -288,12 +288,12 @@ class Rejoin(Request, frozen=True):
     """Carries out one step of `raftpay standby rejoin`, which turns this cluster into a standby of the live one."""
 
     step: Literal["look", "prepare", "commit"]
-    # This is the content of the backup's key file.
+    # The content of the key file that decrypts the backup.
     identity: Annotated[bytes, Meta(max_length=4096)] = b""
     # The node restores the backup of the cluster with the bootstrap id `live`, up to the log entry `index`.
     live: Unsigned = 0
     index: Unsigned = 0
-    # This field and the next are the members and the bootstrap id of the new standby cluster.
+    # The encoded member list and the bootstrap id of the new standby cluster.
     members: Annotated[bytes, Meta(max_length=16_384)] = b""
     founding_id: Unsigned = 0
 
@@ -303,7 +303,7 @@ class NewAccess(Request, frozen=True):
 
     name: str
     role: Role
-    # This is the SHA-256 of the token. Only the token's owner keeps the token itself.
+    # The SHA-256 of the token. Only the token's owner keeps the token itself.
     token: Annotated[bytes, Meta(min_length=32, max_length=32)]
     # The role is limited to accounts whose ids begin with this prefix.
     accounts: str = ""
@@ -312,9 +312,9 @@ class NewAccess(Request, frozen=True):
 class NarrowAccess(NewAccess, frozen=True):
     """Grants a role with some rights removed or added. Nodes of release 0.3.0 reject these fields, even if empty."""
 
-    # These rights are withheld from a payer.
+    # The rights to withhold from a payer.
     without: Annotated[tuple[Right, ...], Meta(max_length=3)] = ()
-    # These rights are added to the role.
+    # The rights to add to the role.
     extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
 
 

@@ -18,13 +18,13 @@ class PeerInfo(Struct, frozen=True):
     match_index: int | None = None
     # True if the peer's vote and acknowledgements count. Otherwise it is a spare or a learner.
     is_voter: bool = True
-    # The peer's clock is this far ahead of the cluster's time. It is None if the node that was asked has not led.
+    # How far the peer's clock is ahead of the time that a majority agrees on. None if this node has never been leader.
     clock_offset_s: float | None = None
     is_spare: bool = False
 
 
 class PauseInfo(Struct, frozen=True):
-    """A maintenance pause of automatic failover, ordered by the caller `by`. `until_ns` is in the cluster's time."""
+    """A maintenance pause of automatic failover. `by` names who ordered it, and it ends at the time `until_ns`."""
 
     until_ns: int
     left_s: float
@@ -43,26 +43,26 @@ class AutomaticStep(Struct, frozen=True, order=True):
 class ScrubInfo(Struct, kw_only=True):
     """What a node has found since its start by rereading its disk to check for damage."""
 
-    # This counts the complete passes over all files.
+    # The number of complete passes over all files.
     passes: int = 0
-    # The last pass ended at this time, in nanoseconds since the epoch (0 for never), and read `last_pass_bytes`.
+    # The time at which the last pass ended, in nanoseconds since the epoch (0 for never), and the bytes that it read.
     last_pass_ended: int = 0
     last_pass_bytes: int = 0
-    # These two count the damaged files that were found and repaired.
+    # How many damaged files were found, and how many were repaired.
     found: int = 0
     repaired: int = 0
-    # This lists the damaged files that are not repaired yet, each with the reason.
+    # The damaged files that are not repaired yet, each with the reason.
     damaged: list[str] = []
 
 
 class UsageInfo(Struct, frozen=True):
     """The resources that a node has used since its start."""
 
-    # This is the CPU time on all cores together.
+    # The CPU time, summed over all cores.
     processor_s: float
-    # This counts the bytes of messages to the other nodes.
+    # The bytes sent to the other nodes.
     sent_bytes: int
-    # This counts the bytes written to files. The disk writes more, because it writes whole blocks.
+    # The bytes written to files. The disk writes more, because it writes whole blocks.
     written_bytes: int
 
 
@@ -89,7 +89,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     ledger_time: the time of the last event applied, in nanoseconds since the epoch.
     clock_offset_s: how far the machine's clock is ahead of the cluster's time; None if unknown.
     ledger_ahead_s: how far ledger_time is ahead of the cluster's time; 0 if it is not, or that is unknown.
-    clock_error_max_s: the limit from the cluster file. A clock that is off by more than half of it counts as wrong.
+    clock_error_max_s: the setting of that name. A clock that is off by more than half this value counts as wrong.
     scrub: the damage found on the node's disk.
     founding_id: the bootstrap id of the node's data; 0 if it has none.
     standing: the state of the node's ledger, which is `live`, `unconfirmed` (the backup target may name a successor),
@@ -103,7 +103,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     usage: the resources that the node has used since its start; None from an older release.
     relays: the endpoints that relays have reported.
     restored_to: the option of the point-in-time restore that created the node's data, such as "--before ID"; or "".
-    upgrade_held_by: the members known to keep command_version from rising (RAFTPAY_HOLD_UPGRADE).
+    upgrade_held_by: the members known to run with RAFTPAY_HOLD_UPGRADE, which keeps command_version from rising.
     is_disk_full: whether the journal has only its reserve left, or a needed snapshot does not fit on the disk.
     ancestors: the bootstrap ids of the clusters that this ledger descends from.
     losses: the recoveries that may have lost payments of this ledger, oldest first.
@@ -175,5 +175,5 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def leads(self) -> bool:
-        """Whether the node leads with a majority behind it. An isolated node may still believe that it leads."""
+        """Whether the node is the leader and is in contact with a majority. `role` alone can be out of date."""
         return self.is_ready and self.has_quorum

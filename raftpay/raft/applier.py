@@ -53,9 +53,9 @@ class Applier:
         self.is_paused = False
 
     def advance(self) -> None:
-        """Apply one slice of committed entries. Raises EngineStoppedError if an entry cannot be applied.
+        """Apply the next few committed entries. Raises EngineStoppedError if an entry cannot be applied.
 
-        This avoids PySyncObj defects S8, S18.
+        Unlike in PySyncObj (defects S8, S18), an entry that failed is never applied again.
         """
         state = self._state
         first, last = state.applied_index + 1, state.commit_index
@@ -66,7 +66,7 @@ class Applier:
             if entry.index > first and not self._gate.admits(entry.index):
                 return
             kind, command = entry.payload[:1], entry.payload[1:]
-            # A MEMBERS entry needs no work here, because a configuration takes effect when it is appended.
+            # An entry of type MEMBERS is accepted but not applied: its configuration took effect when it was appended.
             if kind not in (REGULAR, NO_OP, MEMBERS):
                 raise EngineStoppedError(
                     f"entry {entry.index} is of the unknown type {kind!r}; this release cannot apply it"
@@ -78,7 +78,7 @@ class Applier:
                 result = self.apply(entry.index, command) if kind == REGULAR else None
             except RaftpayError as error:
                 raise EngineStoppedError(f"entry {entry.index} could not be applied: {error}") from error
-            except Exception as error:  # Any other exception is a bug, and stops the node.
+            except Exception as error:  # An exception that is not a RaftpayError is a bug. It stops the node too.
                 raise EntryFailedError(entry.index, entry.payload, error) from error
             state.applied_index = entry.index
             done = self._proposals.pop(entry.index, None)

@@ -1,8 +1,8 @@
-"""Bootstraps a new cluster at an operator's request, and tells the engine which bootstrap an empty node belongs to.
+"""Bootstraps a new cluster at an operator's request, and lets a node with an empty directory join an existing one.
 
 A cluster never bootstraps by itself. Empty directories or unreachable peers may only mean that volumes are not mounted,
-or that the nodes with the data are down. A node sends its bootstrap id when it connects, and peers with a different id
-refuse it (`transport.refusal`).
+or that the nodes with the data are down. Each bootstrap gets a random id. A node sends this id when it connects, and
+peers with a different id refuse the node (`transport.refusal`).
 """
 
 import contextlib
@@ -49,9 +49,9 @@ class Bootstrapper:
     def bootstrap(self, founders: Iterable[str]) -> bool:
         """Bootstrap the cluster with these initial members. Return False, and change nothing, if it exists already.
 
-        Every initial member must be up with an empty directory, and no known node may have data. Only the first member
-        by name may do this, so that two bootstraps cannot race. Raises MembershipError or DiskFullError with nothing
-        written.
+        Every initial member must be up with an empty directory, and every other known node must be empty too. Only the
+        member whose name sorts first can bootstrap, so that two bootstraps cannot race. Raises MembershipError or
+        DiskFullError with nothing written.
         """
         if self._membership.members:
             return False
@@ -64,7 +64,7 @@ class Bootstrapper:
         if name != expected[0]:
             raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
         hellos = {**self._membership.hellos, name: self._membership.hello(name)}
-        # An empty node that has met a node with data reports that node's bootstrap id: see `hello_received`.
+        # A bootstrap id also proves that the cluster exists, because an empty node copies it from a node with data.
         initialized = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
         if initialized:
             raise MembershipError(
@@ -94,15 +94,16 @@ class Bootstrapper:
     # ---- messages from peers
 
     def hello_received(self, hello: Hello) -> None:
-        """Adopt the peer's bootstrap id if this node has none. An empty directory keeps the first id permanently.
+        """Adopt the peer's bootstrap id if this node has none yet.
 
-        From then on it can only be filled by a leader. A directory that joined under an earlier release has data but no
-        bootstrap id, and accepts one only from the peers in its own configuration.
+        An empty directory keeps the first id permanently, so it can then only get its data from that cluster's leader.
+        A directory that joined under an earlier release has data but no id. It accepts one only from a member of its
+        own configuration.
         """
         if hello.bootstrap_id and not self._log.bootstrap_id:
             member = self._membership.members.get(hello.sender)
             if self._log.is_fresh or (member is not None and member.incarnation == hello.incarnation):
-                with contextlib.suppress(DiskFullError):  # The next hello tries again.
+                with contextlib.suppress(DiskFullError):  # If the disk is full, the id is adopted from a later hello.
                     self._log.join(hello.bootstrap_id)
                     self._on_hello_changed()
         self.notify(hello.sender)
@@ -120,9 +121,9 @@ class Bootstrapper:
             self._send(peer, BootstrapNotice(encode_members(self._membership.members)))
 
     def on_notice(self, message: BootstrapNotice) -> None:
-        """Adopt the first configuration from a peer's notice, if it lists this data directory as a member.
+        """Adopt the first configuration from a peer's notice, if it lists this node and its data directory.
 
-        Log entries may have arrived before the notice.
+        The log need not be empty, because the leader's entries can arrive before the notice.
         """
         members = decode_members(message.members)
         me = members.get(self._options.name)

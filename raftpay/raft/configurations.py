@@ -5,15 +5,16 @@ from the previous one in at most one voter, so that their majorities overlap. Th
 has been applied. PySyncObj breaks both rules (PySyncObj defects S23, S10).
 
 A configuration names each member's incarnation, the random id of the data directory that remembers its votes and
-acknowledgements. A replaced disk has a new incarnation. It is not counted until one configuration lists it as a learner
-and, once it has caught up, another lists it as a voter.
+acknowledgements. A replaced disk has a new incarnation, so its node starts over as a learner. It votes again once it
+has caught up.
 
-The cluster's command version is the lowest that the configuration lists. Holding an upgrade keeps that version
-unchanged, so that the nodes can go back to their old release:
-1. A node that holds the upgrade announces the old version in its hello, and a leader of any release puts that into the
-   configuration. So one such node is enough, even while it is down.
+The cluster writes its log in the lowest command version that the configuration lists. An operator can hold back an
+upgrade, which keeps the old version so that the nodes can return to their old release:
+1. A node that holds back the upgrade announces the old version in its hello. A leader of any release records that
+   version in the configuration. So one such node is enough, even while it is down.
 2. An operator finishes the upgrade with a configuration in which all members have the new version.
-3. Holding never lowers a version that the cluster has had. So rule 2 ends it, whatever the nodes go on announcing.
+3. Holding back never lowers a version that the cluster has reached. So a finished upgrade stays finished, even if nodes
+   still announce the old version.
 """
 
 import hashlib
@@ -30,7 +31,7 @@ from raftpay.raft.messages import Hello
 # Entry 1 is written by PySyncObj and is the same in every log. The first configuration counts as being at this index.
 BOOTSTRAP_INDEX: Final = 1
 VOTERS_MAX: Final = 7
-# With a single voter, losing one disk would lose payments.
+# The fewest voters that a removal can leave. With a single voter, losing one disk would lose payments.
 VOTERS_MIN: Final = 2
 # The first command version whose nodes understand spares. An older leader would promote a spare to voter.
 SPARES_VERSION: Final = 5
@@ -59,13 +60,14 @@ class Member(Struct, frozen=True, array_like=True):
     incarnation: int
     # The newest command version that the node can apply.
     command_version: int
-    # A spare is not meant to vote. A spare that still votes has been replaced, and the next change takes its vote.
+    # True for a spare, which has no vote until it replaces a failed voter. A voter that is being replaced is marked as
+    # a spare first, and loses its vote in the next configuration.
     is_spare: bool = False
     # The zone that the operator gave when adding the node.
     zone: str = ""
     # The member whose place this node is taking. That member is removed afterwards.
     replaces: str = ""
-    # Set if this node became a spare because another spare replaced it automatically.
+    # Set on a failed voter that a spare has replaced automatically. The failed voter is then a spare itself.
     replaced: Replaced | None = None
 
 
@@ -75,13 +77,19 @@ _decoder = msgspec.msgpack.Decoder(dict[str, Member])
 
 
 def encode_members(members: Members) -> bytes:
-    """Encode a configuration. Unused newer fields are omitted, so that every release derives the same bootstrap id."""
+    """Encode a configuration, omitting the newer fields of each member that uses none of them.
+
+    The bootstrap id is a hash of these bytes, so old and new releases must produce the same bytes.
+    """
     rows = {name: msgspec.structs.astuple(member) for name, member in sorted(members.items())}
     return msgspec.msgpack.encode({name: row if any(row[5:]) else row[:5] for name, row in rows.items()})
 
 
 def bootstrap_id(bootstrap_config: bytes) -> int:
-    """Hash a cluster's first configuration into its bootstrap id, which is as random as the incarnations in it."""
+    """Return the cluster's bootstrap id, a hash of its first configuration.
+
+    Two bootstraps get different ids, because the configuration contains the random ids of the data directories.
+    """
     return int.from_bytes(hashlib.sha256(bootstrap_config).digest()[:6], "big") + 1
 
 
@@ -102,7 +110,7 @@ class Configurations:
         self.members: Members = {}
         # The log index of the configuration in force, or 0 if there is none.
         self.index = 0
-        # This counter grows with every change, so that callers can detect changes cheaply.
+        # This counter grows whenever `members` is replaced, so that callers can detect a change cheaply.
         self.generation = 0
 
     def _become(self, found: list[tuple[int, Members]]) -> None:
@@ -194,7 +202,7 @@ def without_member(members: Members, name: str) -> Members:
 def check_no_idle_spare(members: Members, name: str) -> None:
     """Raise MembershipError if removing this voter would leave two voters and an unused spare.
 
-    A spare only takes the place of a failed member, so it would never become the third voter.
+    A spare replaces only a failed voter, never a removed one. So the cluster would stay at two voters.
     """
     left = without_member(members, name)
     spares = [other for other, member in left.items() if member.is_spare]
@@ -206,9 +214,10 @@ def check_no_idle_spare(members: Members, name: str) -> None:
 
 
 def updated_from_hellos(members: Members, met: Mapping[str, Hello]) -> Members | None:
-    """Update the first member whose hello differs from the configuration. Return None if all hellos match.
+    """Return the configuration with one member's data directory id and command version updated from its hello.
 
-    A member with a new incarnation has forgotten its votes and acknowledgements, so it starts over as a learner.
+    Return None if no member needs an update. A member with a new data directory has forgotten its votes and
+    acknowledgements, so it becomes a learner.
     """
     for name, hello in met.items():
         member = members.get(name)
@@ -263,9 +272,10 @@ def version_of(members: Members) -> int:
 
 
 def with_effective_version(hello: Hello, reached: int) -> Hello:
-    """Raise the hello's command version to `reached`, the highest that the cluster has had, if the node knows it.
+    """Return the hello with its command version raised to `reached`, the highest that the cluster has ever used.
 
-    This keeps a node that holds an upgrade from lowering the cluster's version (rule 3).
+    A node that holds back an upgrade announces an old version, which must not lower the cluster's. The result never
+    exceeds the newest version that the sender's release supports.
     """
     version = min(reached, hello.known_version)
     return replace(hello, command_version=version) if version > hello.command_version else hello

@@ -23,7 +23,7 @@ from raftpay.raft.options import RaftOptions
 from raftpay.raft.timing import now
 from raftpay.times import utc_text
 
-# A monotonic clock is assumed to drift by at most one part in this many. Real crystals are ten times better.
+# A monotonic clock is assumed to drift by at most 1 ns in 1,000. Real clocks drift ten times less.
 _DRIFT_PARTS: Final = 1000
 # The latest time that fits into a log entry, in the year 2262.
 _CLOCK_MAX: Final = 2**63 - 1
@@ -32,7 +32,7 @@ IsMajority = Callable[[Iterable[str]], bool]
 
 
 class ClockOffset(NamedTuple):
-    """Bounds how far a peer's wall clock is ahead of our monotonic clock, as measured at our time `at_ns`."""
+    """How far a peer's wall clock is ahead of our monotonic clock: between `low` and `high`, measured at `at_ns`."""
 
     low: int
     high: int
@@ -66,7 +66,7 @@ class ClusterClock:
     def __init__(self, name: str, reach_ns: int, wall_ns: Callable[[], int], steady_ns: Callable[[], int]) -> None:
         self._name, self.reach_ns, self._wall_ns, self._steady_ns = name, reach_ns, wall_ns, steady_ns
         self._offsets: dict[str, ClockOffset] = {}
-        # The cluster's time minus our monotonic clock, as of the last agreement of a majority that this node knows.
+        # Add this offset to our monotonic clock to get the cluster's time. None until a majority has agreed on a time.
         self._agreed: int | None = None
 
     def wall_ns(self) -> int:
@@ -89,7 +89,7 @@ class ClusterClock:
             return
         reading = ClockOffset(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
         if peer in self._offsets:
-            # The old and the new bounds both hold, unless the peer's clock was set in between.
+            # Narrow the new bounds with the old ones. If they do not overlap, the peer's clock was set: keep the new.
             low, high = self._offsets[peer].at(now_ns)
             both = ClockOffset(max(low, reading.low), min(high, reading.high), now_ns)
             reading = both if both.low <= both.high else reading
@@ -107,10 +107,10 @@ class ClusterClock:
         return [self._name, *self._offsets]
 
     def time_ns(self, is_majority: IsMajority) -> int:
-        """Return the cluster's time, which is this node's own clock unless a majority of clocks disagrees with it.
+        """Return the cluster's time: this node's own clock if a majority agrees with it, else the majority's time.
 
-        If no majority agrees, time continues on this node's monotonic clock from the last agreement. Raises ClockError
-        if this node knows of no such agreement.
+        If no majority agrees on any time, return the last agreed time plus the monotonic time since. Raises ClockError
+        if no majority has agreed yet.
         """
         steady_ns, clocks = self._steady_ns(), self._shown()
         time = agreed_time(clocks[self._name][0], clocks, self.reach_ns, is_majority)
@@ -139,7 +139,7 @@ class ClusterClock:
     def is_off(self, name: str) -> bool:
         """Return whether the member's clock is known to differ from the cluster's time by more than `reach_ns`."""
         if name == self._name and self._agreed is not None:
-            # This is a fast path, because a leader checks its own clock on every tick.
+            # Skip computing the peers' offsets, because a leader checks its own clock on every tick.
             return abs(self.wall_ns() - self._steady_ns() - self._agreed) > self.reach_ns
         return abs(self.offsets_ns().get(name, 0)) > self.reach_ns
 
@@ -158,7 +158,7 @@ def _shown_utc(low: int, high: int) -> str:
 
 
 _SAMPLES_KEPT: Final = 64
-# Differing digests block requests only after this delay, because followers report theirs a heartbeat later.
+# Differing digests block requests only after this delay, because the digests of some followers are still on their way.
 _DISPUTE_GRACE_S: Final = 1.0
 
 
@@ -169,14 +169,14 @@ class DigestDispute:
     index: int
     names: list[str]
     since_s: float
-    # How many later samples must agree to end the dispute, so that the whole ledger has been compared.
+    # The dispute ends after a majority has agreed on this many more digests. Each digest covers part of the ledger.
     left: int
     # The members whose disks have been replaced since the dispute began.
     replaced: set[str] = field(default_factory=set)
 
 
 class DivergenceDetector:
-    """Compares the ledger digests of the node `name` with those of the majority, for the newest sampled entries."""
+    """Detects that the ledger of the node `name` has diverged, by comparing its recent digests with the majority's."""
 
     def __init__(self, name: str, is_majority: IsMajority) -> None:
         self._name, self._is_majority = name, is_majority
@@ -184,7 +184,7 @@ class DivergenceDetector:
         self._own: dict[int, int] = {}
         self._majority: dict[int, int] = {}
         self._reported: dict[int, dict[str, int]] = {}
-        # The number of samples that it takes to cover the whole ledger once.
+        # Each digest covers part of the ledger. This many digests in a row cover all of it.
         self._turns = 1
         self._dispute: DigestDispute | None = None
         self._is_leader_in_doubt = False
@@ -207,7 +207,7 @@ class DivergenceDetector:
         self._check()
 
     def to_leader(self) -> tuple[int, int]:
-        """Return the index and digest of this node's newest sample, for a heartbeat reply."""
+        """Return this node's newest ledger digest as (log index, digest), to send in a heartbeat reply."""
         return next(reversed(self._own.items()), (0, 0))
 
     def from_follower(self, peer: str, index: int, digest: int) -> None:
@@ -249,19 +249,17 @@ class DivergenceDetector:
 
     @property
     def may_have_diverged(self) -> bool:
-        """Return whether digests differ and this node may be the wrong one, so that it should not take snapshots."""
+        """Return whether the members' digests differ and this node may be the wrong one. Snapshots must wait then."""
         return self._dispute is not None or self._is_leader_in_doubt
 
     @property
     def has_last_disputed_copy(self) -> bool:
-        """Return whether every other member in the digest dispute has lost its disk, leaving only this leader's
-        state."""
+        """Return whether the digests are disputed, and every other member that reported one has since lost its disk."""
         return self._dispute is not None and set(self._dispute.names) <= {self._name, *self._dispute.replaced}
 
     @property
     def dispute(self) -> str:
-        """Explain why this leader must refuse requests while digests differ without a majority. Otherwise return an
-        empty string."""
+        """Return a message for the operator if the members' digests differ and none has a majority, else ""."""
         dispute = self._dispute
         if dispute is None or now() - dispute.since_s <= _DISPUTE_GRACE_S:
             return ""
@@ -278,7 +276,7 @@ def _keep(samples: dict[int, int], index: int, digest: int) -> None:
     _forget(samples)
 
 
-def _forget(by_index: dict[int, Any]) -> None:  # Any: the values do not matter here.
+def _forget(by_index: dict[int, Any]) -> None:  # The type is Any because only the keys are used.
     while len(by_index) > _SAMPLES_KEPT:
         del by_index[next(iter(by_index))]
 
@@ -296,7 +294,7 @@ class CrossChecks:
         self._name, self._membership = options.name, membership
         self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, _steady_ns)
         self._has_heard = False
-        # The monotonic time of the last clock comparison, and the offset of the cluster's time that it found.
+        # The result of the last clock comparison: (its monotonic time, the cluster's time minus the monotonic time).
         self._compared: tuple[int, int] | None = None
         self.divergence = DivergenceDetector(options.name, self._is_majority)
         self._dispute = ""

@@ -44,11 +44,11 @@ class Driver:
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
         self._syncs: FsyncRunner | None = None
         self._is_syncing = False
-        # True after an fsync has started. A follower then skips one step, so that it can acknowledge sooner.
+        # True when an fsync has just started. A follower then delays applying entries, so the fsync finishes sooner.
         self._is_acknowledging = False
         self._is_step_due = False
         self._timer: asyncio.TimerHandle | None = None
-        # This event wakes the callers of `until` after every step. It stays set once the driver has stopped.
+        # This event wakes the callers of `until` each time the engine has run. It stays set once the driver stops.
         self._stepped = asyncio.Event()
         self._waiters = 0
 
@@ -67,13 +67,13 @@ class Driver:
         self._stepped.set()
 
     def call(self, call: Callable[..., None], *args: object) -> None:
-        """Call an engine method, and schedule a step if work remains. A fatal error in the call stops the node."""
+        """Call an engine method, and schedule `_step` if the engine has work left. A fatal error stops the node."""
         if self.failure.done():
             return
         try:
             call(*args)
         except WireError:
-            raise  # The transport closes the connection of the bad message.
+            raise  # A bad message is not fatal. The transport catches this error and closes the connection.
         except Exception as error:  # noqa: BLE001  Stop the node, since asyncio would swallow an OSError.
             self.fail(error)
             return
@@ -105,8 +105,8 @@ class Driver:
                 self._on_tick()
                 self.sync()
             elif self._is_acknowledging and self._engine.state.role == FOLLOWER:
-                # Applying now would hold the GIL and delay the fsync thread, and so the acknowledgement to the leader.
-                # The end of the fsync triggers another step.
+                # Do not apply entries now. That would hold the GIL, delay the fsync thread, and so delay our reply to
+                # the leader. `_step` runs again when the fsync ends.
                 self._is_acknowledging = False
                 return
             else:
@@ -118,7 +118,7 @@ class Driver:
             self._stepped.set()
             self._stepped.clear()
         if self._engine.is_behind:
-            # A long log is applied in slices, so that messages and heartbeats are handled in between.
+            # Apply the remaining entries in the next loop iteration, so that messages are handled in between.
             self._step_soon()
 
     def sync(self) -> None:
@@ -151,7 +151,7 @@ class Driver:
         self._on_fsync(job.took_s)
 
     async def until(self, is_met: Callable[[], bool]) -> None:
-        """Wait until `is_met` is true after an engine step. Raises LeadershipLostError if this node stops first."""
+        """Wait until `is_met` returns True. Raises LeadershipLostError if this node stops first."""
         while not is_met():
             if self._stepped.is_set():
                 raise LeadershipLostError("this node has stopped")

@@ -19,10 +19,10 @@ from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.read_index import PendingReads
 from raftpay.raft.timing import now
 
-# A learner campaigns only after it has refused this many pre-votes, so that the voters get their tries first.
+# A learner campaigns only after it has refused this many pre-votes, so that the voters can try to get elected first.
 REFUSALS_MIN: Final = 4
-# A leader that is busy with long work may be silent for this many extra election timeouts. It also waits this many
-# times as long for a majority to answer.
+# While a leader says that it is busy, its followers wait this many extra election timeouts before they campaign. The
+# busy leader itself waits this many times longer for a majority's replies before it steps down.
 BUSY_TIMEOUT_FACTOR: Final = 4
 _TIMED_OUT: Final = "its election timeout ran out"
 
@@ -50,18 +50,18 @@ class Elections:
         self._reason = _TIMED_OUT
         # The current term if its leader said in its last heartbeat that it is busy, else None.
         self._busy_term: int | None = None
-        # This node campaigns at this time unless it hears a leader first. After a start it waits a whole timeout,
-        # because an existing leader sends a heartbeat before then.
+        # This node campaigns at this time unless it hears from a leader first. A node that has just started also waits
+        # a whole election timeout, which gives an existing leader time to reach it.
         self.deadline_s = 0.0
         self._restart_timer()
-        # When this node last heard the current leader, or minus infinity if the leader is known to be gone. A start
-        # counts as contact, so that peers can report a rolled-back disk (membership.py) before this node votes.
+        # When this node last heard from the leader, or minus infinity if the leader is gone. It starts at `now()`, so
+        # that a restarted node grants no pre-vote before peers could tell it that its disk was rolled back.
         self._leader_contact_s = now()
         # The term of the running pre-vote and the peers that granted it, or None.
         self._pre_vote: tuple[int, set[str]] | None = None
         # The peers that voted for this candidate. A set cannot count a voter twice (PySyncObj defect S17).
         self._votes: set[str] = set()
-        # How many pre-votes this node has refused for an outdated log since it last heard a leader.
+        # How many pre-votes this node has refused to candidates with an older log, since it last heard a leader.
         self._refusals = 0
 
     def _restart_timer(self) -> None:
@@ -70,7 +70,7 @@ class Elections:
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
         self.deadline_s = now() + timeout_s + self._grace_s
 
-    # ---- long work, which slows all nodes alike and so must not cause an election
+    # ---- a busy leader must not cause an election, because a new leader would have the same work to do
 
     @property
     def _grace_s(self) -> float:
@@ -78,7 +78,7 @@ class Elections:
         return BUSY_TIMEOUT_FACTOR * self._timeouts.election_timeout_max_s if is_busy else 0.0
 
     def note_busy(self, *, is_busy: bool) -> None:
-        """Extend the election deadline while the leader's heartbeats say that it is busy, and restore it after."""
+        """Extend the election deadline when the leader says that it is busy, and take that back when it is not."""
         grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
         self.deadline_s += self._grace_s - grace_s
 
@@ -99,7 +99,8 @@ class Elections:
         if term < state.term:
             return False
         if term > state.term and not self.adopt_term(term):
-            # The peer leads, but our disk is too full to save its term. Neither campaign nor support a rival.
+            # The peer leads, but our disk is too full to save its term. Record the contact anyway, so that this node
+            # neither campaigns nor supports another candidate.
             self._leader_contact_s = now()
             self._restart_timer()
             return False
@@ -118,7 +119,7 @@ class Elections:
     def receiving(self, peer: str) -> Outgoing:
         """Treat a partly received message from the leader as a heartbeat, since heartbeats may be queued behind it.
 
-        Return a keep-alive for the leader, which is waiting for replies to those heartbeats.
+        Return a keep-alive to send to the leader, which would otherwise get no reply until the message is complete.
         """
         term = self._state.term
         is_led = peer == self._state.leader and self._state.role == FOLLOWER
@@ -130,13 +131,13 @@ class Elections:
     def leader_hung_up(self, *, may_campaign: bool) -> None:
         """Forget the leader, which has closed its connection. If `may_campaign`, start a pre-vote soon.
 
-        Acting on this hint is safe, because peers that still hear the leader refuse the pre-vote.
+        If the leader is still alive, the pre-vote does no harm: peers that still hear the leader refuse it.
         """
         self._reads.abandon(None)
         self._leader_contact_s = float("-inf")
         self._reason = f"the leader {self._state.leader} closed its connection"
         self.note_busy(is_busy=False)
-        self._state.forget_leader()  # The leader cannot serve clients until it is back.
+        self._state.forget_leader()  # Stop redirecting clients to that leader.
         if may_campaign:
             self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
 
@@ -150,7 +151,7 @@ class Elections:
         if state.role != LEADER or term != state.term:
             return False  # A reply from another term must not count (PySyncObj defect S2).
         if membership.counts(peer):
-            state.heard(peer)  # Only replies from voters keep a leader in office.
+            state.heard(peer)  # Only a voter's replies count towards the majority that a leader needs.
         membership.watermarks.note(peer, term=term)
         return True
 
@@ -187,18 +188,15 @@ class Elections:
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
     def _may_campaign(self) -> bool:
-        """Return whether this node may campaign: a voter may, and so may a learner that blocks elections.
+        """Return whether this node may campaign. A voter may, and so may a learner that keeps refusing pre-votes.
 
-        A learner blocks them if the others take it for a voter because of an uncommitted entry, which only its newer
-        log can replace (Raft thesis 4.2.2). Its own vote does not count.
+        The others may count this learner as a voter, because they lack the entry that demoted it. If they need its vote
+        and its log is newer than theirs, only the learner can win (Raft thesis 4.2.2). Its own vote does not count.
         """
         return self._membership.counts_self or (self._refusals >= REFUSALS_MIN and self._membership.is_learner)
 
     def _ask_for_pre_votes(self) -> Outgoing:
-        """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear.
-
-        This avoids PySyncObj defect S16.
-        """
+        """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear."""
         term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
         request = PreVote(term, journal.last_index, journal.last_term)
@@ -248,7 +246,7 @@ class Elections:
     # ---- campaigning and voting
 
     def _campaign(self) -> Outgoing:
-        """Become a candidate and return the vote requests. Skip it without a reachable majority, as it cannot win."""
+        """Become a candidate and return the vote requests. Do nothing if no majority of the voters is connected."""
         self._pre_vote, self._votes = None, set()
         requests: Outgoing = []
         if self._state.hasQuorum and self._may_campaign():
@@ -260,7 +258,7 @@ class Elections:
         return requests
 
     def _unless_full(self, act: Callable[[], None]) -> None:
-        """Run an election step. If the disk is too full for the new term or the no-op, step down and wait."""
+        """Call `act`. If the disk is too full for the new term or the leader's no-op, step down and campaign later."""
         try:
             act()
         except DiskFullError:
@@ -270,7 +268,7 @@ class Elections:
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> Outgoing:
         """Campaign at once, without a pre-vote, because the leader is handing over to this node (Raft thesis 3.10).
 
-        The request is not remembered. PySyncObj keeps it until it reaches a majority, and may then depose a leader.
+        If this node cannot campaign now, it drops the request. PySyncObj would act on it later, and depose a leader.
         """
         is_asked = peer == self._state.leader and message.term >= self._state.term
         if not is_asked:
@@ -294,7 +292,7 @@ class Elections:
     def on_vote(self, peer: str, message: Vote) -> bool:
         """Count a vote, and return whether it makes this node the leader.
 
-        PySyncObj's own count is not used, because it knows neither learners nor replaced disks (PySyncObj defect S17).
+        PySyncObj's own count is not used: it would count learners and nodes whose disk was replaced (defect S17).
         """
         state = self._state
         if message.term != state.term or state.role != CANDIDATE:

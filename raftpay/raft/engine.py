@@ -58,7 +58,7 @@ from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
-# A backlog of up to this many bytes of log can be applied in a few milliseconds.
+# This many bytes of log can be applied in a few milliseconds.
 SMALL_BACKLOG_BYTES: Final = 64 * 1024
 
 
@@ -163,7 +163,7 @@ class Engine:
     def is_behind(self) -> bool:
         """Return whether committed entries should be applied now, without waiting for a tick.
 
-        A follower leaves a small backlog to the next tick unless a read is waiting, because batches apply faster.
+        A follower lets a few entries collect until the next tick, since batches apply faster, unless a read is waiting.
         """
         state = self.state
         if state.applied_index >= state.commit_index or self.applier.is_paused or self.gate.is_holding:
@@ -185,7 +185,7 @@ class Engine:
 
     @property
     def may_answer(self) -> bool:
-        """Return whether this node may serve as leader: its state is current, and no ledger digests are disputed."""
+        """Return whether this node is a leader with a current state, and the members do not disagree on the ledger."""
         return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.dispute
 
     def match_index(self, peer: str) -> int | None:
@@ -197,7 +197,7 @@ class Engine:
 
     def hello(self, receiver: str) -> Hello:
         """Return the hello with which this node introduces itself to a peer."""
-        # Update the watermarks now, because a peer that lost power never closed its previous connection.
+        # Record what the peer has acknowledged now. If it lost power, we never saw its old connection close.
         self.replication.record_watermarks()
         return self.membership.hello(receiver)
 
@@ -209,7 +209,7 @@ class Engine:
         if is_replaced:
             self.cross_checks.divergence.note_replaced(hello.sender)
         if self.membership.watermarks.shows_rollback(hello.known):
-            # The peer knows that our disk once held more, so it was rolled back. Rejoin as a learner.
+            # The peer remembers more than our disk holds, so the disk was restored from an old copy. Become a learner.
             self.membership.renew()
             self.state.step_down()
             self._on_hello_changed()
@@ -234,7 +234,7 @@ class Engine:
     def peer_hung_up(self, peer: str) -> None:
         """Handle the closing of a peer's connection to this node. If the peer was the leader, campaign soon.
 
-        A node with many entries left to apply could not serve at once, so it leaves the first try to the others.
+        A node with many entries left to apply would be slow to start serving, so it lets the others campaign first.
         """
         self.membership.heard.discard(peer)
         is_led = self.leader == peer
@@ -262,7 +262,7 @@ class Engine:
         self._advance_reads()
         self._invariants.check_state()  # Check now, so that a broken state is never saved in a snapshot.
         divergence, snapshots = self.cross_checks.divergence, self.snapshots
-        # A state that may have diverged is snapshotted only if it is the last copy. It is validated when loaded.
+        # Do not snapshot a state that may have diverged, unless no other copy is left. Loading validates a snapshot.
         if snapshots is not None and (
             not divergence.may_have_diverged or (divergence.has_last_disputed_copy and snapshots.has_gap)
         ):
@@ -273,7 +273,7 @@ class Engine:
 
     def _tick_as_leader(self) -> None:
         self._commit()
-        # Wait longer after long work: replies are still unread, and the followers have the same work to do.
+        # A busy leader waits longer for a majority, because it has not read their replies and they are busy too.
         factor = BUSY_TIMEOUT_FACTOR if self._is_busy else 1
         self.state.tick_as_leader(fallback_timeout_s=factor * 2 * self.timeouts.election_timeout_max_s)
         if self.state.role != LEADER:
@@ -289,9 +289,9 @@ class Engine:
         return now() - self._kept_alive_s < BUSY_TIMEOUT_FACTOR * self.timeouts.election_timeout_max_s
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
-        """Send overdue heartbeats or replies during long work. It is safe to call while an entry is being applied.
+        """Send overdue heartbeats or replies during slow work. It is safe to call while an entry is being applied.
 
-        Pass `expects_work` before a long step that cannot call this method. A leader then warns its followers at once.
+        Set `expects_work` before slow work that cannot call this method. A leader then announces that it is busy.
         """
         if self.state.role != LEADER:
             if now() > self._kept_alive_s + self.timeouts.heartbeat_s and (replies := self.elections.working()):
@@ -309,10 +309,7 @@ class Engine:
         self._invariants.check_state()
 
     def synced(self) -> None:
-        """Handle the end of a journal fsync: a leader may commit, and a follower sends its acknowledgement.
-
-        This avoids PySyncObj defect D1.
-        """
+        """Handle the end of a journal fsync: a leader may now commit, and a follower sends its acknowledgement."""
         if self.state.role == LEADER:
             self._commit()
         elif (reply := self.follower_log.synced()) is not None:
@@ -359,7 +356,7 @@ class Engine:
     def _add(self, entry: bytes, done: ProposalDone) -> int:
         self._invariants.check_proposal(entry)
         index = self.log.journal.last_index + 1
-        # Append directly, because a command can get stuck in PySyncObj's queue if the process is delayed.
+        # Bypass PySyncObj's command queue, in which a command can get stuck if the process is delayed.
         self.log.add(entry, index, self.state.term)
         self.applier.proposed(index, done)
         self._check_members()
@@ -367,7 +364,7 @@ class Engine:
             self._send_all(self.replication.entries_for(peer))
         return index
 
-    # ---- reads (Raft thesis 6.4; S15) -------------------------------------------------------------------------------
+    # ---- reads (Raft thesis 6.4) ------------------------------------------------------------------------------------
 
     def request_read(self, done: ReadDone) -> None:
         """Call `done` once this node's state is new enough for a linearizable read.
@@ -465,7 +462,7 @@ class Engine:
             self._send(peer, reply)
 
     def _on_heartbeat(self, peer: str, message: Heartbeat) -> None:
-        """Handle a heartbeat, which may have overtaken entries. A stale leader gets a reply too, to learn the term."""
+        """Handle a heartbeat, which can arrive before entries sent earlier. The reply tells a stale leader our term."""
         is_first = peer != self.state.leader
         if self.elections.is_led_by(peer, message.term):
             if is_first:
@@ -493,7 +490,7 @@ class Engine:
             progress.heard_s = now()
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
             self.full_disks.on_report(peer, is_full=reply.is_full)
-            if reply.sent_us:  # A reply that answers no heartbeat has 0 here, and gives no round trip.
+            if reply.sent_us:  # This is 0 in a keep-alive, which answers no heartbeat and so measures no round trip.
                 self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
                 self.cross_checks.from_follower(peer, reply)
 
@@ -563,12 +560,12 @@ class Engine:
         return index <= self.applied_index
 
     def install(self, info: SnapshotInfo, become: Callable[[], None]) -> bool:
-        """Install a verified, durable snapshot unless the state is newer. Return whether the state now covers it.
+        """Install a verified, durable snapshot unless the state is newer. Return whether its last entry is now applied.
 
         `become` replaces the state machine's state with the snapshot's. Raises DiskFullError with the state unchanged.
 
-        The log is kept if it has the snapshot's last entry, and is otherwise reset to start after it. This is done
-        before anything is acknowledged (PySyncObj defect S5). After a crash in between, `align_journal` completes it.
+        If the log lacks the snapshot's last entry, it is reset to start after that entry, before anything is
+        acknowledged (PySyncObj defect S5). If the node crashes before the reset, `align_journal` does it at startup.
         """
         if self._has_applied(info.index):
             return True
@@ -582,7 +579,7 @@ class Engine:
         become()
         self.state.applied_index = info.index
         self._commit_to(info.index)
-        self.applier.abandon()  # Proposals covered by the snapshot get "outcome unknown" (PySyncObj defect S14).
+        self.applier.abandon()  # Pending proposals end as "outcome unknown": a snapshot has no results for them.
         self.reads.advance(0, self.applied_index)
         if self.leader is not None and self.role == FOLLOWER:
             self.follower_log.verify(info.index)

@@ -33,7 +33,7 @@ RaftEventKind = Literal[
     "caught_up",
 ]
 
-# A node logs up to BURST_LINES events at once, and after that LINES_PER_S. The next line counts those left out.
+# A node logs a burst of up to BURST_LINES events, and then only LINES_PER_S. The next line says how many were skipped.
 BURST_LINES: Final = 100
 LINES_PER_S: Final = 1.0
 # `note_once` remembers at most this many lines.
@@ -45,7 +45,7 @@ class RaftEventLog:
 
     def __init__(self, state: RaftState, journal: Journal) -> None:
         self._state, self._journal = state, journal
-        # How many lines could be logged at the time `_counted_s`.
+        # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_counted_s`.
         self._allowance, self._counted_s = 0.0, float("-inf")
         self._left_out = 0
         # The lines that `note_once` has logged since this node last got a leader.
@@ -82,7 +82,7 @@ class RaftEventLog:
         )
 
     def note_once(self, kind: RaftEventKind, text: str) -> None:
-        """Log an event that repeats for as long as a partition lasts, unless it was logged since the last leader."""
+        """Log a repeating event, unless the same text was logged since this node last got a leader."""
         if text not in self._noted:
             if len(self._noted) >= _REMEMBERED_MAX:
                 self._noted.clear()

@@ -22,13 +22,13 @@ from raftpay.storage.journal import Journal
 # `RaftNode` passes these messages to `FileTransfers` instead of the engine.
 FILE_MESSAGES: Final = (FileFetch, FileChunk, FileDamaged)
 
-# The most bytes that a node requests ahead. A rate of 32 MiB/s over a round trip of 100 ms needs 3.2 MiB.
+# The most bytes that are requested but not received yet. This allows 32 MiB/s even over a round trip of 100 ms.
 WINDOW_BYTES: Final = 4 << 20
 # If a peer sends no chunk for this long, the next peer is asked.
 TIMEOUT_S: Final = 5.0
 # The most requests that are queued for one peer. Beyond that, the oldest are dropped.
 WAITING_MAX: Final = 4096
-# The rate limit allows bursts that use up this much idle time, because chunks are not sent continuously.
+# The rate limit lets a sender make up for this much idle time, because chunks are sent in bursts.
 CATCH_UP_S: Final = 0.05
 _ENTRY: Final = re.compile(r"entry/([0-9]+)-([0-9]+)")
 
@@ -107,8 +107,8 @@ class FileTransfers:
     heard_s: dict[str, float] = field(default_factory=dict)
     # The requests of each peer that have not been served yet, oldest first.
     waiting: dict[str, deque[FileFetch]] = field(default_factory=dict)
-    # Requests that arrived before our connection to the peer was open, with their arrival times. A peer may ask as soon
-    # as it has accepted our hello, before we get its reply.
+    # Requests from peers to which we cannot send yet, with their arrival times. A peer can send a request as soon as it
+    # has accepted our hello, which is before our own connection counts as open.
     early: dict[str, deque[tuple[float, FileFetch]]] = field(default_factory=dict)
     rate: ByteRateLimit = field(init=False)
 
@@ -207,7 +207,7 @@ class FileTransfers:
         if download is None:
             return
         end = chunk.offset + len(chunk.data)
-        # The peer may lack the file, or may have replaced it with a shorter one that ends before this offset.
+        # Try the next peer if this one lacks the file (size 0), or if the size that it reports cannot be right.
         if not max(end, 1) <= chunk.total_bytes <= download.size_max:
             self._try_next_peer(download)
             return

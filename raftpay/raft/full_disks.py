@@ -1,12 +1,13 @@
 """Keeps a cluster readable when its disks are full, by telling the engine when to refuse writes.
 
-A leader answers reads once a majority has stored its no-op. There must be disk space for that after any election:
-1. A full journal still accepts entries, using its reserve (storage/disk_space.py). Its node tells the leader at once.
-2. A leader accepts new writes only while it and a majority have space. So the reserves have to hold only the entries
-   that were in flight, and no-ops.
-3. A follower whose disk filled earlier may lag by more than its reserve holds. A leader that depends on it cannot
-   commit its no-op. It may answer reads anyway if it has applied everything else in its log, because it has all
-   committed entries (Raft paper 5.4). A majority still confirms its leadership for each read.
+A new leader answers reads once a majority has stored its no-op entry. These rules keep reads possible on full disks:
+1. A node with a full disk still accepts entries, using reserved space (storage/disk_space.py). It tells the leader at
+   once that it is full.
+2. A leader accepts new writes only while it and a majority have space. So the reserved space is needed only for the
+   entries that were in flight, and for no-ops.
+3. A follower whose disk filled earlier may lack more entries than fit into its reserved space. A leader that needs this
+   follower cannot commit its no-op. It answers reads anyway once it has applied everything else in its log, because a
+   leader has all committed entries (Raft paper 5.4). A majority still confirms its leadership for each read.
 
 Nothing here changes what is stored, acknowledged or committed, or who is elected.
 """
@@ -59,9 +60,9 @@ class FullDisks:
 
     @property
     def needs_no_commit(self) -> bool:
-        """Return whether full disks block this leader's writes, but it has applied everything except no-ops.
+        """Return whether this leader can answer reads although full disks keep it from committing its no-op.
 
-        Its state is then current, so it may answer reads without committing its no-op (rule 3).
+        It can if every unapplied entry in its log is a no-op, because its state is then current.
         """
         if self._state.role != LEADER or not self.blocking:
             return False

@@ -20,22 +20,24 @@ from raftpay.raft.timing import now
 
 logger = logging.getLogger("raftpay.raft")
 
-# A leader that cannot serve asks one follower to take over, and asks the next after this interval.
+# A leader that cannot accept writes asks one follower after another to take over, at this interval.
 _CANNOT_SERVE_EVERY_S: Final = 5.0
-# A leader with a wrong clock asks less often, because it still stamps commands with the majority's time.
+# A leader with a wrong clock asks for a successor only this often. There is no hurry, as it uses the majority's time.
 _WRONG_CLOCK_EVERY_S: Final = 60.0
-# While ledgers differ, each leader stays this long, so that an empty member has time to retry its fetch (RETRY_S).
+# While the members' ledgers differ, leadership rotates at this interval. It is longer than RETRY_S, so that an empty
+# member has time to fetch each leader's snapshot.
 _DISPUTE_EVERY_S: Final = RETRY_S + 1.0
-# A clock must be wrong for this long first. If all clocks are set at once, the leader sees the others' a moment later.
+# A leader hands over only after its clock has looked wrong for this long. If all clocks are set at the same moment, its
+# own looks wrong until the next heartbeat replies arrive.
 _WRONG_CLOCK_MIN_S: Final = 0.5
 
-# A non-preferred leader hands over after the cluster has been healthy for this long. It then waits _PREFERRED_EVERY_S
-# before trying again, because leadership that leaves a preferred node does so for a reason.
+# A leader that is not a preferred leader hands over once the cluster has been healthy for _HEALTHY_MIN_S. It does so at
+# most once in _PREFERRED_EVERY_S, because the preferred node probably gave up leadership for a reason.
 _HEALTHY_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
 # A follower may lag by this many entries and still count as current, because under load some are always in flight.
 _LACKING_MAX: Final = 16
-# A handover is allowed this many round trips, for the last entries, a new measurement, the request and its result.
+# A handover's timeout allows this many round trips: for the last entries, a new measurement, and the election.
 _ROUND_TRIPS: Final = 3
 
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
@@ -61,7 +63,7 @@ class Handover:
         self.on_step_aside: list[Callable[[], None]] = []
         # The members that should not lead, according to the latest health check in this term.
         self._unfit: list[str] = []
-        # Since when the cluster has been healthy. A handover to a preferred node sets it to a future time.
+        # The time since which the cluster has been healthy. It is set to a future time to delay the next handover.
         self._healthy_since_s = now()
         self._task: asyncio.Task[None] | None = None
         # The node that was last asked to take over, and the earliest time for the next request.
@@ -69,7 +71,7 @@ class Handover:
         self._pending_until_s = float("-inf")
         # True if this node was the leader at the last tick.
         self._is_leading = False
-        # The last times in this leadership at which our clock was right, and at which no ledger digest was disputed.
+        # The latest time at which this leader's clock was right, and the latest at which the members' ledgers agreed.
         self._clock_right_s = self._undisputed_s = now()
 
     @property
@@ -82,7 +84,7 @@ class Handover:
             self._task.cancel()
 
     async def to_another(self, timeout_s: float) -> bool:
-        """Hand over to a current follower, at best a healthy and preferred one. Return whether another leads now."""
+        """Hand over to an up-to-date follower, trying healthy and preferred ones first. Return whether it worked."""
         others, preferred = self._engine.membership.other_voters, self._engine.membership.preferred_leaders
         ranked = sorted(others, key=lambda name: (name in self._unfit, name not in preferred))
         return await self.to_one_of(ranked, timeout_s)
@@ -107,7 +109,7 @@ class Handover:
     ) -> bool:
         """Hand over to the first of `names` that has the whole log. Return whether another node leads now.
 
-        `may_go` is awaited when no entries are in flight any more, and can still cancel the handover.
+        `may_go` is awaited once that node has caught up. If it returns False, the handover is cancelled.
         """
         engine, term = self._engine, self._engine.term
         if engine.role != LEADER:
@@ -117,11 +119,11 @@ class Handover:
             level = self._successors(0)
             return [name for name in names if name in level]
 
-        # Pause writes. New entries would keep our log ahead of the successor's, which then could not win votes.
+        # Pause writes. New entries would keep the successor's log behind, and then it could not win the election.
         self._pending_until_s = now() + timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                # Give up without a majority, since no election can succeed, as when the whole cluster is stopping.
+                # Wait until a successor has caught up. Stop waiting if no majority is connected, since none could win.
                 await self._until(lambda: bool(ready()) or not engine.state.hasQuorum or engine.term != term)
                 successors = ready()[:1] if engine.term == term else []
                 if may_go is not None and not (successors and await may_go()):
@@ -161,7 +163,7 @@ class Handover:
         self._hand_over_if_replaced()
 
     def _hand_over_if_replaced(self) -> None:
-        """Hand over if another member has replaced this node, because only the next leader can remove its vote."""
+        """Hand over if a spare is replacing this node, because a leader cannot remove its own vote."""
         if self._engine.membership.is_spare and not self.is_pending and now() >= self._next_s:
             self._next_s = now() + _CANNOT_SERVE_EVERY_S
             self._task = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
@@ -179,15 +181,15 @@ class Handover:
             self._pending_until_s = now() + options.election_timeout_min_s
 
     def _hand_over_if_disputed(self) -> None:
-        """Let another node lead while the ledger digests differ and no majority agrees.
+        """Rotate leadership while the members' ledgers differ and no majority agrees on one.
 
-        An empty member can be filled only by a leader with the correct ledger, and the two then form a majority.
+        Only a leader with an intact ledger can refill an empty member. Together, the two can then form a majority.
         """
         engine = self._engine
         if not engine.cross_checks.divergence.dispute:
             self._undisputed_s = now()
         elif now() - self._undisputed_s >= _DISPUTE_EVERY_S:
-            # Do not wait for all entries to commit, because that may need the very members that are still empty.
+            # Do not require the log to be committed, as `_successors` does: a commit may need the empty members.
             connected = [name for name in engine.membership.other_voters if name in engine.state.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
             self._ask("this node's ledger may have diverged", level, _DISPUTE_EVERY_S)
@@ -217,8 +219,8 @@ class Handover:
     async def _step_aside(self, successors: Sequence[str], sickness: str, slow_s: float, *, is_quiet: bool) -> None:
         """Hand over to one of `successors` because this leader is unhealthy.
 
-        `slow_s` is the round trip if slow links are the problem, else 0. Unless `is_quiet`, this node's own traffic may
-        be the cause, so the round trip is measured again with writes paused.
+        `slow_s` is the round trip if slow links are the problem, else 0. `is_quiet` is False if this node sends so much
+        that it may slow the links itself. The round trip is then measured again with writes paused.
         """
         may_be_saturated = slow_s > 0 and not is_quiet
 
@@ -231,8 +233,8 @@ class Handover:
                 listener()
             return True
 
-        with contextlib.suppress(LeadershipLostError):  # The error means that this node has stopped.
-            # Writes pause during each attempt, so a failed attempt must not be repeated every second.
+        with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
+            # Restart the wait before the next attempt, because each attempt pauses writes, even if it fails.
             self._step_aside_policy.begin_attempt()
             # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
             timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
@@ -264,7 +266,7 @@ class Handover:
             self._task = asyncio.create_task(self._to_preferred(fit))
 
     async def _to_preferred(self, preferred: Sequence[str]) -> None:
-        with contextlib.suppress(LeadershipLostError):  # The error means that this node has stopped.
+        with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
             is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s)
             logger.info("a preferred node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 

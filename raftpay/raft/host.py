@@ -1,7 +1,7 @@
-"""The questions that Raft asks of the server in which it runs.
+"""The interface through which Raft gets facts from the server that runs it.
 
-The server is built on top of a `RaftNode`, so it cannot be a constructor argument. It is passed to `RaftNode.start`
-instead. There are no default answers: a node that has not been given a host does not run.
+The server is built after its `RaftNode`, so it is passed to `RaftNode.start` and not to the constructor. The methods
+have no defaults, so a node cannot run without a host.
 """
 
 from typing import Protocol
@@ -17,10 +17,13 @@ class RaftHost(Protocol):
         """Return whether this node refuses payments although it leads."""
 
     def has_seen_target(self) -> bool | None:
-        """Return whether this node has checked the backup target as a leader must, or None if it has no backup."""
+        """Return whether this node has checked the backup target for a takeover by another cluster.
+
+        A leader acknowledges writes only after that check. Return None if the cluster has no backup.
+        """
 
     def has_peer_seen_target(self, peer: str) -> bool:
-        """Return whether the peer has checked the backup target as a leader must. Without a backup, return True."""
+        """Return what `has_seen_target` returns on the peer, or True if the cluster has no backup."""
 
     def is_automation_paused(self) -> bool:
         """Return whether an operator has paused automatic steps, such as the replacement of a voter by a spare."""

@@ -12,15 +12,15 @@ from raftpay.raft.replication import Replication
 
 
 class NodeInvariants:
-    """Checks one engine: its whole state after each event, and each irreversible action before it is taken.
+    """Checks Raft's invariants on one node: on its state after each event, and before each irreversible action.
 
-    It remembers nothing across a restart, because a node then starts again from its snapshot with a lower commit index.
+    The checks start afresh at a restart, because the commit index then goes back to that of the snapshot.
     """
 
     def __init__(self, name: str, log: RaftLog, state: RaftState, replication: Replication) -> None:
         self._name, self._log, self._state, self._replication = name, log, state, replication
         self._journal, self._hard_state = log.journal, log.hard_state
-        # These are the values at the previous check.
+        # The term, vote, commit index and applied index at the previous check.
         self._term, self._voted_for = state.term, log.hard_state.voted_for
         self._commit_index = self._applied_index = 0
         # The term of the entry at `_commit_index`, or None if that entry was not in the log.
@@ -54,8 +54,8 @@ class NodeInvariants:
         assert applied <= commit, f"entry {applied} is applied, but the commit index is {commit}"
         assert commit <= last, f"entry {commit} is committed, but the log ends at {last}"
         assert members_index <= last, f"the members are those of entry {members_index}, but the log ends at {last}"
-        # One entry stands for all before it, because logs that share an entry are equal up to it (Raft paper 5.3).
-        # The entry may have been compacted since, or replaced by a snapshot.
+        # Check that no committed entry has changed. Checking the last one is enough (Raft paper 5.3). The check is
+        # skipped if a snapshot has replaced that entry.
         assert self._commit_term is None or self._term_at(self._commit_index) in (None, self._commit_term), (
             f"the committed entry {self._commit_index} of term {self._commit_term} was replaced"
         )
@@ -73,7 +73,7 @@ class NodeInvariants:
         )
         assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"
         self._led_term, self._led_last_index = term, last
-        # A match index may decrease, because a follower's disk may have been replaced.
+        # This does not check that match indexes only grow, because one drops when a follower's disk is replaced.
         for peer, progress in self._replication.followers.items():
             assert progress.match_index < progress.next_index <= last + 1, (
                 f"{peer} has match index {progress.match_index} and next index {progress.next_index}, and the log "
@@ -85,7 +85,7 @@ class NodeInvariants:
     def check_message(self, peer: str, message: Message) -> None:
         """Check that a vote or an acknowledgement is on disk before it is sent (Raft paper, figure 2)."""
         if isinstance(message, AppendReply):
-            # Entry 1 is the same in every log, so it needs no fsync.
+            # Entry 1 can always be acknowledged without an fsync, because every log starts with it.
             assert not message.matched or message.match_index <= max(1, self._journal.synced_index), (
                 f"entry {message.match_index} is acknowledged, but only {self._journal.synced_index} is fsynced"
             )
@@ -114,6 +114,6 @@ class NodeInvariants:
         )
 
     def check_reset(self, index: int) -> None:
-        """Check that replacing the whole log by a snapshot of entry `index` discards no later committed entry."""
+        """Check that a snapshot of entry `index` includes all committed entries, before it replaces the whole log."""
         commit = self._state.commit_index
         assert commit < index, f"a snapshot of entry {index} replaces a log that is committed up to {commit}"

@@ -4,8 +4,8 @@
 
 The first byte of an entry's payload is its type. PySyncObj defines 0 to 3, of which 2 and 3 are never used here.
 
-Installing a snapshot first makes it durable, and then resets the journal. So at startup, a journal that lacks the
-newest snapshot's last entry was interrupted before its reset, which `align_journal` completes.
+To install a snapshot, a node first makes it durable and then resets the journal. A crash in between leaves a journal
+that lacks the snapshot's last entry. `align_journal` then does the reset at startup.
 """
 
 from collections.abc import Callable, Iterable
@@ -65,13 +65,12 @@ class RaftLog:
         return self.journal.last_index
 
     def __getitem__(self, place: int) -> tuple[bytes, int, int]:
-        """Return the last entry's index and term, which is all that PySyncObj reads: it never applies or sends
-        entries."""
+        """Return the last entry without its payload. PySyncObj reads only that entry's index and term."""
         assert place == -1, f"the engine reads the entry at place {place} of its log"
         return b"", self.journal.last_index, self.journal.last_term
 
     def committed(self, first: int, last: int) -> list[Entry]:
-        """Return the next slice of entries to apply, from `first` up to at most `last`."""
+        """Return the entries from `first` to `last`, but stop early at about SLICE_BYTES_MAX bytes."""
         return self.journal.entries(first, last, bytes_max=SLICE_BYTES_MAX) if first <= last else []
 
     def install(self, info: SnapshotInfo, *, keeps_log: bool) -> None:
@@ -132,8 +131,8 @@ class RaftLog:
         return self.hard_state.voted_for
 
     def getRaftCommitIndex(self) -> int:
-        # A stored commit index could be ahead of a log that lost its tail, and then one node could commit alone
-        # (PySyncObj defect D16). Instead, the engine starts from its snapshot and learns the rest from the leader.
+        # Every start begins at index 1, and learns the real commit index from the snapshot and the leader. A stored
+        # index could be ahead of a log that lost its tail, and one node could then commit alone (PySyncObj defect D16).
         return 1
 
     def setRaftCommitIndex(self, commit_index: int) -> None:
@@ -184,7 +183,7 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
     try:
         become = machine.load(snapshots.chunks(info))
     except CorruptionError as error:
-        # Look for missing files only after a failure, because the state may not need every file that is listed.
+        # Name the missing files in the error. They are not checked before loading, which may not need all of them.
         files = expand_file_lists(snapshots.disk, info.header.files)
         lacking = [file.name for file, is_here in files if not is_here]
         if not lacking:

@@ -40,7 +40,7 @@ from raftpay.raft.timing import now
 
 @dataclass(slots=True)
 class CatchUpRound:
-    """One catch-up round of a learner, which must reach the index at which the log ended when the round began."""
+    """One round of a learner's catch-up. It ends when the learner has every entry that existed at `began_s`."""
 
     target_index: int
     began_s: float
@@ -72,10 +72,7 @@ class MemberChanges:
 
     @property
     def is_under_way(self) -> bool:
-        """Return whether a membership change is not applied yet. The next change must wait until it is.
-
-        This avoids PySyncObj defect S10.
-        """
+        """Return whether a membership change is in the log but not applied yet. The next change must wait for it."""
         return self._membership.index > self._state.applied_index
 
     # ---- by an operator
@@ -88,7 +85,7 @@ class MemberChanges:
         self._change(lambda members: self._with(members, name, new), done)
 
     def remove(self, name: str, done: ProposalDone) -> None:
-        """Propose removing a node other than this leader. Reports and raises like `add`."""
+        """Propose removing a node other than this leader. `done` and the exceptions are the same as for `add`."""
 
         def change(members: Members) -> Members:
             left = self._without(members, name)
@@ -98,7 +95,7 @@ class MemberChanges:
         self._change(change, done)
 
     def finish_upgrade(self, version: int, done: ProposalDone) -> None:
-        """Propose giving all members this command version, which ends a held upgrade. Reports and raises like `add`."""
+        """Propose raising all members to this command version. `done` and the exceptions are the same as for `add`."""
         self._change(lambda members: with_upgrade_finished(members, self._membership.in_touch(), version), done)
 
     def _change(self, change: Callable[[Members], Members], done: ProposalDone) -> None:
@@ -158,10 +155,10 @@ class MemberChanges:
         """Return the configuration to propose now, which differs in at most one voter, or None if none is due."""
         members, met = self._membership.members, self._membership.in_touch()
         if self._state.leader is not None and self._membership.is_learner:
-            return with_voter(members, self._state.leader)  # A learner that was elected has the whole log.
+            return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
         changed = updated_from_hellos(members, met)
         if changed is not None:
-            # Propose it only if it can commit. Otherwise it would also lock out the old disk, should that return.
+            # Propose this only if it can commit. Stuck in the log, it would keep a member's old disk from voting.
             return self._if_committable(changed)
         for name, member in members.items():
             if member.is_voter or member.incarnation == 0 or name not in self._membership.heard:
@@ -169,30 +166,30 @@ class MemberChanges:
             elif not member.is_spare and self._is_fit_to_vote(name):
                 return with_voter(members, name)
         if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
-            # The demotion may have to wait for the replacement of another member, so let that proceed.
+            # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
             return self._demoted(members, replaced[0]) or self._as_asked(members)
         return self._as_asked(members) or self._spares.look(
             self._replication.followers, self._state.commit_index, now()
         )
 
     def _demoted(self, members: Members, name: str) -> Members | None:
-        """Return the configuration in which a replaced member no longer votes, or None if that must wait.
+        """Return the configuration in which the replaced member `name` no longer votes, or None if that must wait.
 
-        A replaced leader hands over first (handover.py), and a member that lost its disk is refilled first.
+        It must wait while that member is the leader, and while another member is catching up to get its vote back.
         """
         if name == self._state.leader or not all(members[other].is_voter for other in intended_voters(members)):
             return None
         return self._if_committable(without_vote(members, name))
 
     def _as_asked(self, members: Members) -> Members | None:
-        """Return the next step of a replacement that an operator requested. A node replacing a spare stays a spare."""
+        """Return the next configuration in a replacement that an operator requested, or None if none is due."""
         for name, member in members.items():
             if not member.replaces or (member.is_spare and not self._is_fit_to_vote(name)):
                 continue
             if member.is_spare and not members[member.replaces].is_spare:
                 return with_replacement_begun(members, old=member.replaces, new=name)
             if not members[member.replaces].is_voter:
-                with contextlib.suppress(MembershipError):  # The removal waits until enough voters are back.
+                with contextlib.suppress(MembershipError):  # If too few voters are reachable, a later tick tries again.
                     return self._without(members, member.replaces)
         return None
 
@@ -206,7 +203,7 @@ class MemberChanges:
         )
 
     def _has_caught_up(self, name: str, last_index: int, now_s: float) -> bool:
-        """Return whether a learner receives new entries within an election timeout, plus its network delay.
+        """Return whether a learner can catch up with the log within an election timeout plus two round trips.
 
         A slower learner is not promoted, because commits would have to wait for it.
         """

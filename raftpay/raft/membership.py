@@ -3,10 +3,10 @@
 `Membership` combines the log's configurations with the hellos that peers send when they connect. A voter counts only
 while it has the incarnation (the random id of its data directory) that the configuration names.
 
-`PeerWatermarks` remembers the highest term and committed entry that each peer has acknowledged, and tells the peer in
-every hello. A node whose disk is behind its watermark is running on an older copy, such as a machine snapshot. That
-copy has forgotten votes and acknowledgements, so the node takes a new incarnation and starts over as a learner.
-Watermarks are saved in the hard state whenever a leader and a follower lose touch, so they survive restarts.
+A peer's watermark is the highest term and committed index that it has acknowledged. `PeerWatermarks` remembers it, and
+each hello tells the peer its watermark. A node whose disk is behind its watermark was restored from an old copy, such
+as a VM snapshot. It has forgotten votes and acknowledgements, so it takes a new incarnation and starts over as a
+learner. Watermarks survive restarts: they are saved whenever a leader and a follower disconnect.
 """
 
 import contextlib
@@ -33,23 +33,23 @@ class PeerWatermarks:
         self._known = _decoder.decode(log.hard_state.watermarks) if log.hard_state.watermarks else {}
 
     def of(self, peer: str) -> Watermark:
-        """Return a peer's watermark, which is all zeros if the peer has never connected."""
+        """Return the highest term and index known of a peer's disk. All fields are 0 if it has never connected."""
         return self._known.get(peer, Watermark(0, 0, 0))
 
     def met(self, hello: Hello) -> None:
-        """Update a peer's watermark from its hello. A new data directory starts again from zero."""
+        """Record the term in a peer's hello. If the peer has a new data directory, forget the old one first."""
         if self.of(hello.sender).incarnation != hello.incarnation:
             self._known[hello.sender] = Watermark(hello.incarnation, 0, 0)
         self.note(hello.sender, term=hello.term)
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
-        """Raise a peer's watermark to a term in which it sent a message, or a committed index that it acknowledged."""
+        """Record that a peer has reached this term, or has acknowledged this committed index."""
         known = self._known.get(peer)
         if known is not None and (term > known.term or index > known.index):
             self._known[peer] = Watermark(known.incarnation, max(term, known.term), max(index, known.index))
 
     def shows_rollback(self, watermark: Watermark) -> bool:
-        """Return whether this node's disk is behind the watermark that a peer remembers, and so was rolled back."""
+        """Return whether this node's disk holds less than a peer saw on it earlier, and so is an old copy."""
         log = self._log
         has_less = log.getCurrentTerm() < watermark.term or log.journal.last_index < watermark.index
         return watermark.incarnation == log.hard_state.incarnation and has_less
@@ -79,7 +79,7 @@ class Membership:
         self._counted: frozenset[str] = frozenset()
         self._counts_self = False
         self._voters_count = 0
-        # The newest command version that every member can apply, and the highest that it has been in the log.
+        # The newest command version that every member can apply now, and the highest in any configuration in the log.
         self.command_version = self._reached_version = 0
 
     # ---- the configuration
@@ -112,10 +112,10 @@ class Membership:
         return tuple(name for name in self.members if self.zone_of(name) == zone) if zone else named
 
     def addresses(self, commit_index: int) -> dict[str, str]:
-        """Return the addresses of the other members of every configuration that may still be in force.
+        """Return the addresses of the other members of the committed configuration and of all later ones.
 
-        An uncommitted removal may be undone with the removed node as leader, so that node must stay connected (Raft
-        thesis 4.1). Addresses in the cluster file take precedence over those in the log.
+        A removed node stays connected until its removal commits, because it can still become the leader until then
+        (Raft thesis 4.1). Addresses in the cluster file take precedence over those in the log.
         """
         possible = self._log.configurations.since(commit_index)
         found = {name: member.peer for members in possible for name, member in members.items()}
@@ -169,14 +169,17 @@ class Membership:
 
     @property
     def holders(self) -> list[str]:
-        """Return the members that hold back an upgrade, among those that have connected since this node started."""
+        """Return the members that keep the cluster at an older command version although their release is newer.
+
+        Members that have not connected since this node started are not known.
+        """
         hellos = self.hellos | {self._name: self.hello(self._name)}
         return configurations.upgrade_holders(
             (hellos[name] for name in self.members if name in hellos), self._reached_version
         )
 
     def renew(self) -> None:
-        """Give the data directory a new incarnation after a rollback, so that this node rejoins as a learner."""
+        """Give this node's data directory a new random id, so that the node rejoins as a learner."""
         self._log.hard_state.renew()
         self._count()
 
@@ -186,7 +189,7 @@ class Membership:
         voting = voters(self.members)
         self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
-            # A node that returns with an older release then stops at the next command, rather than misread a spare.
+            # Spares need this version. A node of an older release then stops, and cannot mistake a spare for a learner.
             self.command_version = max(self.command_version, SPARES_VERSION)
         earlier = map(configurations.version_of, self._log.configurations.since(0))
         self._reached_version = max([self.command_version, *earlier])
@@ -204,8 +207,7 @@ class Membership:
     def counts_self(self) -> bool:
         """Return whether the configuration lists this node, with its current data directory, as a voter.
 
-        A node never receives the entry that removes it, because the leader stops sending to it. A leader is removed
-        only after handing over.
+        This stays true on a removed node, because the leader never sends it the entry that removes it.
         """
         return self._counts_self
 
@@ -217,7 +219,7 @@ class Membership:
 
     @property
     def is_spare(self) -> bool:
-        """Return whether the configuration marks this node as a spare. It may not have lost its vote yet."""
+        """Return whether this node is marked as a spare. A voter gets that mark just before it loses its vote."""
         own = self.members.get(self._name)
         return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation
 
@@ -245,7 +247,7 @@ class Membership:
         return reached[-needed] if len(reached) >= needed else 0
 
     def measured(self, peer: str, round_trip_us: int) -> None:
-        """Record a heartbeat's round trip, and adapt the timeouts to the round trip of the nearest majority."""
+        """Record a heartbeat's round trip to a peer, and scale the timeouts to the time in which a majority answers."""
         self.timeouts.measured(peer, round_trip_us)
         nearest = ((name, -round_trip_us) for name, round_trip_us in self.timeouts.round_trips_us.items())
         self.timeouts.follow(-self.reached_by_majority(0, nearest))

@@ -16,14 +16,14 @@ from raftpay.wire.frames import FramePriority
 PROTOCOL_VERSION: Final = 4
 
 
-# Terms and rounds start at 0, and log indexes start at 1.
+# Terms and heartbeat rounds are a `Count`, which starts at 0. Log indexes are an `Index`, which starts at 1.
 Count = Annotated[int, Meta(ge=0)]
 Index = Annotated[int, Meta(ge=1)]
 Measure = Annotated[float, Meta(ge=0)]
 
 
 class Watermark(Struct, frozen=True, array_like=True):
-    """Records the highest term and committed index that one data directory (incarnation) is known to have held."""
+    """The highest term and committed index seen on one node's disk. `incarnation` is the id of its data directory."""
 
     incarnation: Count
     term: Count
@@ -51,12 +51,13 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     bootstrap_id: Count
     term: Count
     last_index: Count
-    # What the sender knows the receiver's disk to have held. The receiver uses it to detect a rollback.
+    # The highest term and index that the sender has seen on the receiver's disk. If that disk now holds less, it was
+    # restored from an old copy.
     known: Watermark = Watermark(0, 0, 0)
     # False in releases that cannot decode a `Ping`.
     knows_pings: bool = False
-    # The newest command version of the sender's release, or 0 in old releases. It exceeds `command_version` while the
-    # sender holds an upgrade.
+    # The newest command version that the sender's release supports, or 0 if the release is too old to send this. It is
+    # above `command_version` while an operator holds back the upgrade.
     known_version: Count = 0
 
 
@@ -89,7 +90,7 @@ class PreVote(Struct, frozen=True, array_like=True, tag=5):
 
 
 class PreVoteReply(Struct, frozen=True, array_like=True, tag=6):
-    """Answers a `PreVote`. `term` is the requested term if granted, else the voter's own, for the sender to adopt."""
+    """Answers a `PreVote`. If granted, `term` repeats the requested term. Otherwise it is the voter's current term."""
 
     term: Count
     granted: bool
@@ -147,16 +148,16 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
 
     term: Count
     commit_index: Index
-    # The leader increments this to confirm its leadership for reads. The reply returns it.
+    # The leader starts a new round to confirm its leadership for reads. The follower echoes the number in its reply.
     round: Count
-    # The time of sending on the leader's monotonic clock. The reply returns it.
+    # When the leader sent this, by its monotonic clock. The follower echoes it, which gives the round trip.
     sent_us: Count
     note: LeaderCrossCheck = LeaderCrossCheck()
     # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py).
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
-    # True if the leader is doing long work, so that its next heartbeat may be late.
+    # True if slow work is blocking the leader's event loop, so that its next heartbeat may be late.
     is_busy: bool = False
 
 
@@ -175,7 +176,7 @@ class LinkStats(Struct, frozen=True, array_like=True, gc=False):
 
     # The shortest recent round trip, which is taken as the pure network delay.
     round_trip_s: Measure
-    # The link's normal round trip: the shortest ever seen, rising slowly if the link stays slow.
+    # The link's normal round trip. It starts as the shortest ever seen, and rises slowly while the link stays slow.
     usual_s: Measure
     # The 75th percentile of recent round trips, which includes retransmissions and delays in both processes.
     answer_s: Measure
@@ -184,9 +185,9 @@ class LinkStats(Struct, frozen=True, array_like=True, gc=False):
 class HealthStats(Struct, frozen=True, array_like=True):
     """Reports how well a node ran in the last second (node_health.py)."""
 
-    # The mean delay of the node's timer.
+    # How late the node's periodic timer fired, on average.
     late_s: Measure = 0.0
-    # The share of time in which the event loop was late although the process used no CPU.
+    # The share of the time in which the process should have run but used no CPU.
     stalled: Measure = 0.0
     # The share of one CPU that the process used.
     busy: Measure = 0.0
@@ -197,11 +198,11 @@ class HealthStats(Struct, frozen=True, array_like=True):
     links: dict[str, LinkStats] = {}
     # How long ago the node last gave up leadership because it was unhealthy.
     aside_s: Measure | None = None
-    # True if the node stepped aside so recently that it should not lead again yet.
+    # True if the node gave up leadership for bad health so recently that it should not lead again yet.
     is_resting: bool = False
     # True if the node leads but refuses payments.
     is_refusing: bool = False
-    # True if the node has reached the backup target, which it needs in order to lead. None if it has no target.
+    # True if the node has checked the backup target for a takeover, as a leader must. None if there is no backup.
     has_seen_target: bool | None = False
 
 
@@ -270,7 +271,7 @@ class BootstrapNotice(Struct, frozen=True, array_like=True, tag=15):
     members: bytes
 
 
-# Peers may request only a file of sealed history, a snapshot, or a log entry by index and term.
+# The names that a peer can request: a file of archived history, a snapshot, or a log entry by index and term.
 FileName = Annotated[
     str,
     Meta(pattern=r"^(archive/[0-9A-Za-z][0-9A-Za-z._-]*|snapshots/[0-9]+-[0-9]+\.snap|entry/[0-9]+-[0-9]+)$"),
@@ -298,7 +299,7 @@ class FileChunk(Struct, frozen=True, array_like=True, tag=14):
 
 
 class FileDamaged(Struct, frozen=True, array_like=True, tag=16):
-    """Tells a peer that the file which it sent was corrupt, so that it checks its own copy."""
+    """Tells a peer that a file from it arrived corrupt, so that the peer checks its own copy."""
 
     name: FileName
 
@@ -330,7 +331,7 @@ Message = (
 # A list of (peer, message) to send in order. Messages to peers that are not connected are dropped.
 Outgoing = list[tuple[str, Message]]
 
-# All other messages are small and urgent. They may overtake these two types, which the Raft rules here tolerate.
+# Entries and file chunks have a low priority. All other messages are small, and can safely be sent ahead of them.
 _PRIORITIES: Final[dict[type, FramePriority]] = {AppendEntries: FramePriority.ENTRIES, FileChunk: FramePriority.FILES}
 
 _encoder = msgspec.msgpack.Encoder()

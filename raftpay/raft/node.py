@@ -342,9 +342,9 @@ class RaftNode:
         return self._settled(partial(self.propose_then, payload))
 
     def propose_then(self, payload: bytes, done: ProposalDone) -> None:
-        """Append an entry without checking for full disks, and report to `done`, which is faster than a future.
+        """Append an entry, and pass its outcome to `done`. This is faster than `propose`, but skips the disk check.
 
-        `done` is called from within the engine, perhaps at once. It must not call this node.
+        `done` is called from within the engine, perhaps at once, and so must not call methods of this node.
         """
         if len(payload) > self.options.entry_bytes_max:
             raise ValueError(f"an entry has at most {self.options.entry_bytes_max} bytes, found {len(payload)}")
@@ -381,7 +381,7 @@ class RaftNode:
 
     @property
     def waits_for(self) -> str:
-        """Tell the operator what keeps this node from taking part, such as a peer's refusal. "" means nothing."""
+        """Return a message for the operator on why this node cannot take part in the cluster, or "" if it can."""
         why, refusal = self._engine.bootstrapper.waits_for, self._transport.refusal()
         mismatch = version_problem(refusal)
         return (mismatch or refusal or why) if why else (self.cross_checks.divergence.dispute or mismatch)
@@ -407,17 +407,17 @@ class RaftNode:
         await self._proposed(lambda done: self._engine.changes.remove(name, done))
 
     async def finish_upgrade(self) -> None:
-        """End a held upgrade (configurations.py), and wait until that is committed. Raises like `add_member`."""
+        """Switch the cluster to this release's command version, and wait for the commit. Raises like `add_member`."""
         await self._proposed(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
     async def read_barrier(self) -> None:
-        """Wait until this node's state is as new as any answer that any node gave before the call.
+        """Wait until this node's state includes everything that any node had reported before this call.
 
-        A leader has a majority confirm its leadership. A follower asks its leader to do so, and waits until it has
-        applied as far (Raft thesis 6.4). No clock is trusted. Raises NotLeaderError if no leader could be asked.
+        A leader has a majority confirm its leadership. A follower gets the confirmed commit index from its leader, and
+        applies up to it (Raft thesis 6.4). No clock is trusted. Raises NotLeaderError if no leader could be asked.
         """
-        # The future is not kept in a variable, because an error's traceback would then form a reference cycle with it.
-        # Without a leader, thousands of those would pile up until the next garbage collection.
+        # Do not keep the future in a variable: it would form a reference cycle with the traceback of its error. While
+        # there is no leader, thousands of such cycles would pile up until the next garbage collection.
         await self._request_read()
 
     def _request_read(self) -> asyncio.Future[object]:
@@ -491,7 +491,7 @@ class RaftNode:
                 await self._driver.until(lambda: not (snapshots.is_writing or snapshots.is_due(now())))
 
     def _successors(self, lacking_max: int) -> list[str]:
-        """Return the connected voters that lag by at most `lacking_max` entries; none if more are uncommitted."""
+        """Return the connected voters at most `lacking_max` entries behind, or [] if the commit index lags more."""
         index = self.last_index - lacking_max
         if self._engine.commit_index < index:
             return []
@@ -561,7 +561,7 @@ class RaftNode:
                 )
             self._transport.set_peers(self.addresses())
 
-        # Disconnect at once, so that nothing more is sent under the old identity.
+        # Disconnect at once, so that nothing more is sent on connections opened with the old hello.
         self._transport.set_peers({})
         self._greeting = self._loop.call_soon(greet)
 
@@ -584,7 +584,7 @@ class RaftNode:
 
 
 def _settling(future: asyncio.Future[object]) -> ProposalDone:
-    """Return a callback that completes the future, unless its waiter has already cancelled it (PySyncObj defect S9)."""
+    """Return a callback that completes the future, unless the future was already cancelled."""
 
     def done(result: object, error: Exception | None) -> None:
         if not future.done():

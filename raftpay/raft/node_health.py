@@ -1,16 +1,17 @@
 """Measures each node's event loop, disk and links, and decides when an unhealthy ("sick") leader should step aside.
 
-`HealthMonitor` measures. Every node pings every other, because only the links between followers can distinguish a badly
-connected leader from a slow network. A ping carries the sender's statistics for the last second.
+`HealthMonitor` takes the measurements. Every node pings every other, because only the links between followers can
+distinguish a badly connected leader from a slow network. A ping carries the sender's statistics for the last second.
 
 `HealthSurvey` and `StepAsidePolicy` judge these statistics for handover.py, by these rules:
-1. A node is sick if it is clearly worse than another member, or than its own past. Distance, heavy work, and a machine
-   or network that is slow as a whole make no node sick.
+1. A node is sick if it performs clearly worse than another member, or than it did before. A node is not sick merely
+   because it is far away or busy, or because the whole machine or network is slow.
 2. A leader steps aside for a member that was healthy and clearly better in most of the last seconds.
 3. No leader steps aside shortly after another has.
 4. A leader that has been sick ever since it took over from a sick leader waits far longer, because leading itself may
    be what makes these nodes sick.
-5. A node that has stepped aside rests, for longer each time. It may look healthy only because it has less to do.
+5. A node that has stepped aside "rests": it is the last choice as a successor, for longer each time. It may look
+   healthy only because it has less to do.
 """
 
 from collections import defaultdict, deque
@@ -28,14 +29,15 @@ PING_EVERY_S: Final = 0.25
 PINGS_PER_SECOND: Final = 4
 # A peer's health statistics expire after this long.
 FRESH_S: Final = 2.5
-# A link's round trip is the shortest ping in this window, in which some ping will have found both processes awake.
+# A link's round trip is the fastest ping of this many seconds. That ping was the least delayed by the two processes.
 SHORTEST_OF_S: Final = 2.0
 ANSWERS_KEPT: Final = 16
-# A link's usual round trip may grow by this factor per second (twofold per hour), so lasting slowness becomes normal.
+# A link's "usual" round trip rises by at most this factor a second, or twofold an hour. So a link that stays slow
+# eventually counts as normal.
 USUAL_RISE: Final = 1.0002
-# Timers have this resolution, so smaller delays do not count as stalls.
+# The resolution of the event loop's timers. A timer that is late by less than this does not count as a stall.
 TIMER_S: Final = 0.001
-# A disk is judged over this many seconds that had fsyncs, because an idle node makes only one fsync per second.
+# A disk's speed is the median of this many one-second readings, because an idle node makes only one fsync a second.
 FSYNC_SECONDS: Final = 5
 
 
@@ -56,7 +58,8 @@ class HealthMonitor:
     """Measures this node's health, and collects the statistics of its peers.
 
     `tick` must be called every `tick_s`. `cpu_s` and `sent_bytes` return the CPU time used and the bytes sent so far.
-    `pinged` returns the connected peers whose release understands pings. `asides` is `StepAsidePolicy.told`.
+    `pinged` returns the connected peers whose release understands pings. `asides` returns how long ago this node gave
+    up leadership for bad health, and whether it should still avoid leading.
     """
 
     _host: RaftHost
@@ -77,11 +80,11 @@ class HealthMonitor:
         self.own = HealthStats()
         # Each of these is called once a second, after the statistics and timings have been updated.
         self.on_second: list[Callable[[], None]] = []
-        # A commit is timed from the arrival of the command's oldest request to its result.
+        # The durations of fsyncs, commits and timer delays. A commit runs from its oldest request to its result.
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
         # The round trips of pings and heartbeats to each peer, including the time spent in both processes.
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
-        # For each peer: its latest statistics with their arrival time, and the arrival and duration of recent pongs.
+        # `_reported` has each peer's latest (arrival time, statistics), `_answers` its recent (arrival, round trip).
         self._reported: dict[str, tuple[float, HealthStats]] = {}
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
@@ -177,39 +180,39 @@ STARVED: Final = "it gets too little processor time"
 SLOW_LINKS: Final = "its links have become slow"
 SLOW_DISK: Final = "its disk is slow"
 
-# A node is starved of CPU if it is stalled for at least this share of the time, STALLED_TIMES_PEER times as long as a
-# peer, and STALLED_TIMES_BUSY times as long as it runs. A node that runs more is merely busy.
+# A node is starved of CPU if it waits for a CPU for at least STALLED_MIN of the time. It must also wait
+# STALLED_TIMES_PEER times as long as a peer does, and STALLED_TIMES_BUSY times as long as it runs.
 STALLED_MIN: Final = 0.25
 STALLED_TIMES_PEER: Final = 4
 STALLED_TIMES_BUSY: Final = 2
 # Links are slow if the round trip to a majority exceeds this many times the usual one, plus ROUND_TRIP_MORE_S.
 ROUND_TRIP_TIMES: Final = 2
 ROUND_TRIP_MORE_S: Final = 0.003
-# A ping may take this much longer than the fastest ping without suggesting packet loss.
+# A ping can take this much longer than the fastest ping by normal jitter. Any further delay counts as packet loss.
 JITTER_S: Final = 0.005
 FSYNC_MIN_S: Final = 0.015
 FSYNC_TIMES_PEER: Final = 5
 # A node that sends faster than this may be slowing down its own links and disk.
 BULK_BYTES_S: Final = 256 * 1024
 
-# A successor must have been better than the leader in this share of the recent seconds (rule 2).
+# A successor must have been healthier than the leader in at least this share of the recent seconds.
 MOST: Final = 0.75
-# These three are multiples of `step_aside_s`: the gap between handovers (rule 3), the first wait of a leader that was
-# sick from its start (rule 4), and the first rest after stepping aside (rule 5).
+# These three are multiples of `step_aside_s`. GAP is the least time between two handovers. SICK_BACKOFF_FACTOR is the
+# wait of a leader that was never healthy. REST is how long a node avoids leading after it has stepped aside.
 GAP: Final = 2.5
 SICK_BACKOFF_FACTOR: Final = 15
 REST: Final = 4
-# Waits and rests grow by this factor for each time that the node has stepped aside in the last two hours.
+# A node's waits (SICK_BACKOFF_FACTOR, REST) grow by this factor for each time it stepped aside in the last two hours.
 GROWTH: Final = 4
 REMEMBERED_S: Final = 7200.0
 WAIT_MAX_S: Final = 3600.0
-# A leader that is healthy for this many seconds in a row has shown that it can lead.
+# A new leader that is healthy for this many seconds in a row has shown that leading does not overload it.
 WELL_S: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class HealthSurvey:
-    """Compares the members' health statistics for one second. `health` has those that are known, by member name."""
+    """Compares the members' health. `health` maps each member that has reported to its statistics of one second."""
 
     health: Mapping[str, HealthStats]
     voters: Sequence[str]
@@ -227,8 +230,7 @@ class HealthSurvey:
         return SLOW_DISK if len(faster) > len(others) / 2 else ""
 
     def better_than(self, name: str) -> list[str]:
-        """Return the healthy voters that are clearly better than the named member in the respect in which it is
-        sick."""
+        """Return the healthy voters that clearly do not share the named member's problem with CPU, disk or links."""
         sickness = self.sickness(name)
         if not sickness:
             return []
@@ -240,7 +242,7 @@ class HealthSurvey:
         return [other for other in well if ROUND_TRIP_TIMES * self.round_trip_s(other) < self.round_trip_s(name)]
 
     def round_trip_s(self, name: str) -> float:
-        """Return the member's round trip to a majority, which each commit would take if it led. Infinite if unknown."""
+        """Return how long the member needs to reach a majority and hear back, or infinity if that is unknown."""
         return self._to_majority([self._delay_s(name, other) for other in self.voters if other != name])
 
     def _usual_s(self, name: str) -> float:
@@ -293,11 +295,11 @@ class StepAsidePolicy:
         self._has_asked = False
 
     def told(self, now_s: float) -> tuple[float | None, bool]:
-        """Return how long ago this node stepped aside, and whether it is still resting, for its pings."""
+        """Return how long ago this node gave up leadership for bad health, and whether it should avoid leading yet."""
         return now_s - self._own_asides_s[-1] if self._own_asides_s else None, now_s < self._rests_until_s
 
     def begin_term(self, now_s: float) -> None:
-        """Reset the collected evidence, because this node has just become the leader."""
+        """Forget the health observations of earlier terms, because this node has just become the leader."""
         self._better.clear()
         self._led_since_s, self._well_s, self._has_asked = now_s, 0, False
 
@@ -322,17 +324,17 @@ class StepAsidePolicy:
         return max(end_s, self._postponed_until_s)
 
     def begin_attempt(self) -> None:
-        """Clear the evidence when an attempt to step aside begins, so that another attempt needs new evidence."""
+        """Forget the health observations, so that another attempt to step aside needs `sick_s` seconds of new ones."""
         self._better.clear()
 
     def stepped_aside(self, now_s: float) -> None:
-        """Record that this node has asked another to take over, and start its rest."""
+        """Record that this node has asked another to take over. It then avoids leading for a while."""
         self._rests_until_s = now_s + self._grown_s(REST, now_s)
         self._own_asides_s = [*self._remembered(now_s), now_s]
         self._latest_aside_s, self._has_asked = now_s, True
 
     def was_busy(self, now_s: float) -> None:
-        """Postpone the next attempt to step aside, because the links turned out to be saturated rather than slow."""
+        """Postpone the next attempt to step aside, because this node's own traffic had made its links look slow."""
         self._postponed_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
 
     def _remembered(self, now_s: float) -> list[float]:

@@ -10,7 +10,6 @@ from raftpay.wire.tls import NodeTls
 class RaftOptions:
     """Configures one Raft node. The values are validated on construction."""
 
-    # The name of this node.
     name: str
     cluster_id: str
     # The peer address ("host:port") of each node in the cluster file, including this one. These take precedence over
@@ -21,7 +20,7 @@ class RaftOptions:
     election_timeout_max_s: float = 0.6
     # The interval between heartbeats. It must be less than a third of `election_timeout_min_s`.
     heartbeat_s: float = 0.05
-    # On slow links the times above grow until the election timeout is this many round trips (timing.py).
+    # On slow links, the timeouts and `heartbeat_s` are scaled up until an election timeout lasts this many round trips.
     election_round_trips_min: float = 10.0
     # The largest allowed payload of one entry.
     entry_bytes_max: int = 8 * 1024 * 1024
@@ -35,7 +34,7 @@ class RaftOptions:
     clients: dict[str, str] = field(default_factory=dict, hash=False)
     # The members of the cluster's first configuration.
     founders: tuple[str, ...] = ()
-    # Any other leader hands over to one of these nodes (handover.py).
+    # The nodes that should lead. A leader that is not listed here hands over to one of them (handover.py).
     preferred_leaders: tuple[str, ...] = ()
     # The initial members that start as spares, without a vote.
     spares: tuple[str, ...] = ()
@@ -49,9 +48,9 @@ class RaftOptions:
     step_aside_s: float = 8.0
     # The newest command version that this node can apply.
     command_version: int = 1
-    # The older command version that this node announces while it holds an upgrade, or 0.
+    # While an operator holds back an upgrade, the older command version that this node announces. Otherwise 0.
     held_version: int = 0
-    # The timestamps of commands stay within half of this of the clocks of a majority (cross_checks.py).
+    # A command's timestamp differs from the clocks of a majority by at most half of this value (cross_checks.py).
     clock_error_max_s: float = 10.0
     # The address to listen on, if it differs from this node's address in `peers`.
     listen: str = ""

@@ -10,9 +10,9 @@ from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.timing import now
 
 _LOOK_S: Final = 0.1
-# A follower is catching up if it has not yet applied what its leader had committed this long ago.
+# A follower counts as catching up if an entry is still unapplied this long after the follower learned of its commit.
 _BEHIND_S: Final = 1.0
-# The progress of a catch-up is logged after the first of these times, and then at intervals that double up to the last.
+# The progress of a catch-up is logged at intervals that double, from _PROGRESS_MIN_S up to _PROGRESS_MAX_S.
 _PROGRESS_MIN_S: Final = 1.0
 _PROGRESS_MAX_S: Final = 60.0
 
@@ -31,14 +31,14 @@ class ProgressWatch:
         self._events, self._state, self._membership = events, state, membership
         self._replication, self._snapshots = replication, snapshots
         self._looked_s = float("-inf")
-        # For each peer, whether there is a connection to it, and since when that is so.
+        # For each peer: (whether it is connected, the time at which that last changed).
         self._connections: dict[str, tuple[bool, float]] = {}
-        # The peers that were logged as unconnected, and as connected but silent. Only a leader notices the latter.
+        # The peers that were logged as lost: `_unconnected` have no connection, and `_silent` do not answer the leader.
         self._unconnected: set[str] = set()
         self._silent: set[str] = set()
-        # A commit index of the leader, and when this node learned it. Both are renewed once it is applied here.
+        # The leader's commit index as of the time `_goal_s`. Once it is applied here, the newest one takes its place.
         self._goal, self._goal_s = 0, 0.0
-        # When the running catch-up began, or None, and when its progress is logged next.
+        # When the current catch-up began, or None if this node is not catching up.
         self._catch_up_s: float | None = None
         self._progress_due_s = 0.0
 
@@ -53,7 +53,7 @@ class ProgressWatch:
             self._look_at_own_lag(leader_commit_index, now_s)
 
     def leader_found(self, commit_index: int, last_index: int) -> None:
-        """Handle a leader's first heartbeat, so that even a catch-up which ends before the next look is logged."""
+        """Start logging a catch-up at a leader's first heartbeat, because `tick` could miss a short one."""
         if not self._events.is_on:
             return
         self._goal, self._goal_s = commit_index, now()
@@ -89,7 +89,7 @@ class ProgressWatch:
 
     def _look_at_own_lag(self, commit_index: int, now_s: float) -> None:
         if self._state.applied_index >= self._goal:
-            # During a catch-up the goal may be old. Reaching it then only sets a new one.
+            # This node has caught up if nothing is left to apply, or if the index that it just reached was recent.
             is_current = self._state.applied_index >= commit_index or now_s - self._goal_s < _BEHIND_S
             if self._catch_up_s is not None and is_current:
                 self._events.note("caught_up", f"has caught up after {now_s - self._catch_up_s:.2f} s")

@@ -36,17 +36,17 @@ LEADER: Final = 2
 class _PickleRefused:
     """Stands in for the pickle module inside PySyncObj and raises on any use, so that nothing is ever unpickled."""
 
-    def __getattr__(self, name: str) -> Any:  # Any: this object stands in for a module.
+    def __getattr__(self, name: str) -> Any:  # The type is Any because this object stands in for a module.
         raise EngineStoppedError(f"the engine tried to use pickle.{name}, which raftpay does not allow")
 
 
-def _journal_as_given(journal: Any) -> Any:  # Any: PySyncObj's configuration is untyped
+def _journal_as_given(journal: Any) -> Any:  # The type is Any because PySyncObj has no type annotations.
     return journal
 
 
-# PySyncObj's constructor calls createJournal(conf.journalFile) (line 166). Patching it is the only way to pass our log.
+# Make PySyncObj use our log as its journal. It has no option for that, so its `createJournal` is replaced (line 166).
 syncobj.createJournal = _journal_as_given
-# Anyone who can reach a port that unpickles can run code. PySyncObj also pickles its membership commands (line 1423).
+# Keep PySyncObj from using pickle, because unpickling data from the network would let any sender run code.
 syncobj.pickle = _PickleRefused()
 
 
@@ -63,7 +63,7 @@ def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[int], 
         appendEntriesUseBatch=True,
         dynamicMembershipChange=False,
         journalFile=log,
-        # snapshots.py replaces PySyncObj's dumps and compaction (defects S4, S5, S14, S21, S22, D4-D8).
+        # Turn off PySyncObj's own snapshots and log compaction, which are unsafe. snapshots.py does that work.
         fullDumpFile=None,
         useFork=False,
         logCompactionMinEntries=2**62,
@@ -91,7 +91,8 @@ class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
         messages, self._messages = self._messages, []
         return sorted(messages, key=lambda message: message[0])
 
-    def send(self, node: Node, message: dict[str, Any]) -> bool:  # Any: PySyncObj's messages are dicts.
+    # The type is Any because PySyncObj's messages are untyped dicts.
+    def send(self, node: Node, message: dict[str, Any]) -> bool:
         kind = message["type"]
         if kind == "request_vote":
             request = RequestVote(message["term"], message["last_log_index"], message["last_log_term"])
@@ -99,7 +100,7 @@ class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
         elif kind == "response_vote":
             self._messages.append((node.id, Vote(message["term"])))
         else:
-            # A forwarded command could be lost (defects S12, S13), so our followers redirect clients instead.
+            # Only votes go through PySyncObj, which could lose a forwarded command (defects S12, S13).
             raise EngineStoppedError(f"the engine tried to send a {kind}, which raftpay replaces")
         return True
 
@@ -127,12 +128,12 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         others = [self._node(name) for name in sorted(options.peers) if name != options.name]
         conf = _configuration(options, log, on_role)
         super().__init__(Node(options.name), others, conf, nodeClass=Node, transport=self._sent)
-        # PySyncObj has no sockets to poll here, and a tick costs a third less without that system call.
+        # Turn off socket polling. PySyncObj owns no sockets here, and the system call would be a third of each tick.
         self._poller = _NoPoller()
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
-    # We read these far more often than PySyncObj does, so they are plain attributes and its names are the aliases.
+    # These are plain attributes, because they are read very often. PySyncObj's private names are aliases of them.
     role: int
     term: int
     commit_index: int
@@ -200,7 +201,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def follow(self, leader: str) -> None:
         """Become a follower of `leader` in the current term.
 
-        This feeds PySyncObj an empty append message (lines 945-961) that leaves the commit index unchanged.
+        PySyncObj changes its role on an append message, so it is given an empty one that commits nothing.
         """
         self._tell(leader, type="append_entries", term=self.term, commit_index=self.commit_index, serialized=None)
 
@@ -219,7 +220,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def tick_as_leader(self, *, fallback_timeout_s: float) -> None:
         """Step down if no majority has answered within `fallback_timeout_s` (lines 677-685; defect S15)."""
         self._SyncObj__conf.leaderFallbackTimeout = fallback_timeout_s
-        # Without other voters, PySyncObj's commit loop would commit entries that are not fsynced yet.
+        # Skip the tick if this is the only voter: PySyncObj would then commit entries that are not fsynced yet.
         if self._SyncObj__otherNodes:
             self.doTick(0.0)
 
@@ -229,7 +230,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         heard: dict[Node, float] = self._SyncObj__lastResponseTime
         for node in nodes - heard.keys():
             heard[node] = now()
-        # PySyncObj's commit loop (line 658) looks up every voter. With all match indexes at 0 it commits nothing.
+        # Keep PySyncObj from committing, by setting every voter's match index to 0. The engine commits instead.
         self._SyncObj__raftMatchIndex = dict.fromkeys(nodes, 0)
         self._SyncObj__otherNodes = nodes
 
@@ -266,14 +267,11 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         return []
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        """Make PySyncObj's election deadline always overdue (line 635), because elections.py keeps the real one."""
+        """Return a negative timeout, so that PySyncObj campaigns as soon as elections.py tells it to."""
         return -1.0
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Let PySyncObj start an election only during `campaign`. It checks this before each candidacy.
-
-        This avoids PySyncObj defect S16.
-        """
+        """Let PySyncObj start an election only during `campaign`. PySyncObj calls this method before each election."""
         return self._may_campaign
 
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:

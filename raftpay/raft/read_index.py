@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from raftpay.errors import NotLeaderError
 
-# A callback that gets None when the local state is new enough for a read, or an error if no leader confirmed that.
+# A callback that gets None once the local state is new enough for a read, or an error if no leader could be asked.
 ReadDone = Callable[[NotLeaderError | None], None]
-# A callback that gets the read index, or 0 if this node could not confirm its leadership.
+# A callback that gets the index that must be applied before a read, or 0 if this node may no longer be the leader.
 Confirmed = Callable[[int], None]
 
 
@@ -29,7 +29,7 @@ class PendingReads:
         self._number = first_number
         # The confirmed reads whose read index this node has not applied yet.
         self._unapplied: list[tuple[int, ReadDone]] = []
-        # True if the leader said at the latest read that a standby cluster may have taken over and have newer state.
+        # True if, at the latest read, the leader reported that a standby cluster may have taken over from this cluster.
         self.was_fenced = False
 
     @property
@@ -62,7 +62,7 @@ class PendingReads:
         self._unconfirmed.append((round_, read_index, confirmed))
 
     def wait_applied(self, read_index: int, done: ReadDone, *, is_fenced: bool) -> None:
-        """Queue a read that this leader has confirmed until `read_index` is applied."""
+        """Queue a read until `read_index` is applied. A majority has already confirmed this leader for the read."""
         self.was_fenced = is_fenced
         self._unapplied.append((read_index, done))
 

@@ -26,8 +26,8 @@ class FollowerProgress:
 
     # The index of the next entry to send. It is always above `match_index`.
     next_index: int
-    # The follower's log is fsynced and equal to ours up to this index. It decreases only if the follower reports less.
-    # Every log starts with the same entry 1, so there is always a previous entry to compare.
+    # The follower's log is fsynced and equal to ours up to this index. It starts at 1, because all logs share entry 1.
+    # It decreases only if the follower reports a shorter log.
     match_index: int = 1
     # True until a reply has shown where the follower's log matches ours.
     is_probing: bool = True
@@ -65,13 +65,13 @@ class FollowerProgress:
     def answered(self, reply: AppendReply, last_index: int) -> None:
         """Update the progress from a reply of the current term. `last_index` is the end of the leader's log."""
         if reply.matched:
-            # A leader's log only grows, so a longer match could only come from another term (PySyncObj defect S2).
+            # A follower cannot match more than the leader's log, which only grows during a term (PySyncObj defect S2).
             assert reply.match_index <= last_index, f"entry {reply.match_index} of {last_index} is acknowledged"
             self._matched(reply.match_index)
         elif not self.is_probe_sent or reply.prev_index == self.next_index - 1:
-            # The logs differ at prev_index, so probe where the follower suggests. Rejections of messages from before
-            # the current probe are ignored, or each would cause another probe. If the follower had acknowledged this
-            # entry, the reply is stale or its disk was replaced. Lowering match_index is safe in both cases.
+            # The logs differ at prev_index, so probe where the follower suggests. During a probe, rejections of older
+            # messages are ignored, or each would start another probe. A rejection can also lower match_index, which is
+            # always safe, and is necessary if the follower's disk was replaced.
             self.match_index = max(1, min(self.match_index, reply.match_index, reply.prev_index - 1))
             self.is_probing, self.is_probe_sent = True, False
             self.in_flight.clear()
@@ -79,16 +79,13 @@ class FollowerProgress:
             self.next_index = self._next_after(reply, last_index)
 
     def _next_after(self, refusal: AppendReply, last_index: int) -> int:
-        """Return the next index to probe after a rejection. It must go back, or the same probe would repeat.
-
-        This avoids PySyncObj defect S7.
-        """
+        """Return the next index to probe after a rejection. It goes back, so that no probe repeats forever."""
         return max(self.match_index + 1, min(refusal.match_index + 1, refusal.prev_index, last_index + 1))
 
     def _matched(self, match_index: int) -> None:
         self.match_index = max(self.match_index, match_index)
         if self.is_probing and self.in_flight:
-            # The probe matched, so the follower has its entries, even if they are not fsynced yet.
+            # Continue after the probe's entries. The follower has them, even if it has not fsynced them yet.
             self.next_index = self.in_flight[-1][0] + 1
         self.is_probing, self.is_probe_sent = False, False
         self.next_index = max(self.next_index, self.match_index + 1)
@@ -96,8 +93,8 @@ class FollowerProgress:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
 
 
-# At most this many bytes of entries are sent to a follower in one go. Sending a whole window would delay heartbeats
-# long enough to cause an election. The next reply or heartbeat continues the sending.
+# At most this many bytes of entries are sent to a follower at once. Sending more could delay heartbeats enough to cause
+# an election. The rest follows at the next reply or heartbeat.
 TURN_BYTES_MAX: Final = 2 * 1024 * 1024
 
 
@@ -159,8 +156,7 @@ class Replication:
         return index if index > self._state.commit_index and self.is_of_this_term(index) else 0
 
     def is_of_this_term(self, index: int) -> bool:
-        """Return whether the entry is from the current term. Only such entries commit by counting (Raft paper
-        5.4.2)."""
+        """Return whether the entry is from the current term, and so can be committed directly (Raft paper 5.4.2)."""
         return self._log.journal.term_at(index) == self._state.term
 
     def begin_round(self) -> int:
@@ -228,9 +224,9 @@ class Replication:
         return self._latest[1:]
 
     def probe_for(self, peer: str) -> Outgoing:
-        """Return an empty append message that checks how far a lagging follower is. A current follower gets none.
+        """Return an empty append message that finds out how much of the log a follower has, or [] if it has all.
 
-        While a probe is in flight, `next_index` does not move, so the same probe is repeated.
+        While a probe is unanswered, each call returns the same probe.
         """
         progress, journal = self.followers[peer], self._log.journal
         is_level = not progress.is_probing and progress.match_index == journal.last_index
@@ -246,7 +242,7 @@ class FollowerLog:
 
     def __init__(self, log: RaftLog, state: RaftState, events: RaftEventLog) -> None:
         self._log, self._state, self._events = log, state, events
-        # Messages from this leader in this term have shown that our log matches theirs up to `index`.
+        # Our log is known to match the log of `leader` in `term` up to `index`.
         self.leader, self.term, self.index = "", 0, 0
         # The last index that was acknowledged to the leader.
         self._acknowledged_index = 0
@@ -281,17 +277,11 @@ class FollowerLog:
         return (self.leader, self.term) == (leader, term)
 
     def committed(self, commit_index: int) -> int:
-        """Return the leader's commit index, capped at the point up to which our log is known to match.
-
-        This avoids PySyncObj defect S3.
-        """
+        """Return the leader's commit index, capped at the index up to which our log is known to match the leader's."""
         return min(commit_index, self.index) if self._is_of(self._state.leader, self._state.term) else 0
 
     def durable_index(self) -> int:
-        """Return the highest index that may be acknowledged: it matches the leader's log and is fsynced.
-
-        This avoids PySyncObj defect D1.
-        """
+        """Return the highest index that can be acknowledged: it matches the leader's log and is fsynced."""
         return min(self.index, self._log.journal.synced_index)
 
     def acknowledge(self) -> AppendReply:
@@ -300,7 +290,7 @@ class FollowerLog:
 
     def synced(self) -> AppendReply | None:
         """Return the acknowledgement that was waiting for the fsync which has just ended, if any."""
-        # Entries that arrived after this fsync began are acknowledged after the next one.
+        # Acknowledge only the fsynced entries. Those that arrived during this fsync wait for the next one.
         is_owed = self.term == self._state.term and self.durable_index() > self._acknowledged_index
         return self.acknowledge() if is_owed else None
 
@@ -311,10 +301,7 @@ def matches_previous_entry(journal: Journal, index: int, term: int) -> bool:
 
 
 def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
-    """Return the index after which the leader should retry, skipping all entries of the conflicting term.
-
-    This avoids PySyncObj defect S7.
-    """
+    """Return the index after which the leader should retry, skipping all entries of the conflicting term."""
     if prev > journal.last_index:
         return journal.last_index
     conflicting, index = journal.term_at(prev), prev
@@ -346,7 +333,7 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_inde
             try:
                 log.add(entry.payload, entry.index, entry.term)
             except DiskFullError:
-                # The entry is not acknowledged. The leader resends it with each heartbeat until there is space.
+                # Stop without acknowledging this entry. The leader resends it until there is space.
                 break
         matched = entry.index
     return matched

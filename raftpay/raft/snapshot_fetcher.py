@@ -56,14 +56,14 @@ class _Loaded:
         self.was = self.become()
 
     def free(self) -> Steps:
-        """Free the states off the event loop, because freeing a state takes as long as building one."""
+        """Drop the references to both states. Run this off the event loop, because freeing a large state is slow."""
         self.become = self.was = None
         yield
 
 
 @dataclass(slots=True)
 class SnapshotFetcher:
-    """Downloads and loads an offered snapshot and its history files. `run` runs steps in the background."""
+    """Downloads and loads an offered snapshot and its history files. `run` runs a job off the event loop."""
 
     store: SnapshotStore
     machine: StateMachine
@@ -78,7 +78,7 @@ class SnapshotFetcher:
     downloads: list[Download] = field(default_factory=list)
     # The history files of the snapshot that still have to be requested.
     lacking: deque[StateFile] = field(default_factory=deque)
-    # The temporary names of the history files that have arrived, and are not verified and in place yet.
+    # The temporary names of the history files that are downloaded but not yet verified and moved into the archive.
     verifying: set[str] = field(default_factory=set)
     # For each file name, the peers that sent a corrupt copy.
     damaged: dict[str, set[str]] = field(default_factory=dict)
@@ -115,7 +115,7 @@ class SnapshotFetcher:
         logger.info("fetching snapshot index=%d from=%s bytes=%d have=%d", offer.index, leader, offer.size_bytes, have)
         self._fetch(StateFile(name, offer.size_bytes, offer.digest), [leader])
         if not self.downloads:
-            self._read()  # The snapshot had been downloaded completely before.
+            self._read()  # Nothing is left to download: an earlier attempt already got the whole snapshot.
 
     def abandon(self) -> None:
         """Stop fetching. The files downloaded so far are kept for the next offer."""
@@ -195,7 +195,7 @@ class SnapshotFetcher:
             if isinstance(error, DiskFullError):
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
-                # The corrupt file was deleted, so the next read of the snapshot finds it missing.
+                # The corrupt file is already deleted, so `_read` will find it missing and fetch it again.
                 logger.warning("fetched file rejected from=%s error=%s", peer, error)
                 self.damaged.setdefault(file.name, set()).add(peer)
                 self.files.send(peer, FileDamaged(file.name))
@@ -229,7 +229,8 @@ class SnapshotFetcher:
             elif isinstance(error, CorruptionError):
                 logger.warning("fetched snapshot rejected error=%s", without_advice(error))
                 if written.info is not None:
-                    # Delay only this snapshot. The cluster may need this node to decide whose ledger is right.
+                    # The file is intact but its ledger is invalid. Reject only this snapshot, not other leaders'
+                    # offers: the cluster may need this node to form a majority.
                     self.rejected = offer.digest, now() + RETRY_S
                 else:
                     self.files.send(self.leader, FileDamaged(snapshot_name(offer.index, offer.snapshot_term)))
@@ -264,13 +265,13 @@ class SnapshotFetcher:
         try:
             loaded.become = self.machine.load(self.store.chunks(info))
         except CorruptionError:
-            # The sender's ledger was corrupt in memory. Its peers will detect that, and another leader will offer a
+            # The file is intact, so the leader's ledger was corrupt in memory. Another leader will offer a better
             # snapshot. Delete this one durably, or the next start would try to load it and fail.
             self.store.forget([info.name])
             self.store.disk.fsync_folder(FOLDER)
             raise
         except Exception as error:
-            # Fetching again would not help: the file is intact, but this node cannot load it.
+            # Stop the node. The file is intact, so fetching it again would not help.
             raise StorageError(f"the snapshot of entry {info.index} could not be restored: {error}") from error
         yield
 

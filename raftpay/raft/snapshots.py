@@ -35,7 +35,7 @@ class Compaction:
     damaged_index: int = 0
 
     def tick(self, now_s: float) -> None:
-        """Unpin the offered snapshot if no follower needs it any more, or if it retains too much log."""
+        """Stop keeping the offered snapshot once no follower needs it, or once the log after it has grown too long."""
         if self.pinned is not None and (
             now_s - self.offered_s > self.options.pin_timeout_s
             or self.journal.bytes_after(self.pinned.index) > self.options.pin_log_bytes_max
@@ -43,10 +43,7 @@ class Compaction:
             self.pinned = None
 
     def offer_to(self, peer: str, term: int, send: Send) -> None:
-        """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet.
-
-        This avoids PySyncObj defect S21.
-        """
+        """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet."""
         info = self.pinned or self.store.newest
         if info is not None and info.index >= self.journal.first_index - 1:
             self.pinned, self.offered_s = info, now()
@@ -62,7 +59,7 @@ class Compaction:
 
 logger = logging.getLogger("raftpay.raft")
 
-# Right after the state has shrunk, a snapshot is already taken at this share of `log_bytes_max`.
+# A snapshot is cheapest just after the state has shrunk. It is then taken early, at this share of `log_bytes_max`.
 EARLY_SHARE: Final = 2 / 3
 
 
@@ -93,7 +90,7 @@ class Snapshotter:
         # The applied index at which the log was last found too short for a snapshot, to avoid checking again.
         self._short_index = 0
         self._has_shrunk = False
-        # True if a snapshot is needed regardless of log length, as after corruption. It waits for `not_before_s`.
+        # True if a snapshot is needed however short the log is. It is taken at `not_before_s` at the earliest.
         self.is_wanted = False
         self.not_before_s = float("-inf")
 
@@ -104,7 +101,7 @@ class Snapshotter:
 
     @property
     def log_bytes(self) -> int:
-        """Return how much log a restart would have to replay, with a fixed extra cost for each entry."""
+        """Return the bytes of log that a restart would replay, plus `entry_bytes` for each entry."""
         journal, index = self.compaction.journal, self.index
         return journal.bytes_after(index) + (journal.last_index - index) * self.options.entry_bytes
 
@@ -115,7 +112,7 @@ class Snapshotter:
 
     @property
     def has_gap(self) -> bool:
-        """Return whether intact entries are missing after the newest snapshot, so that a restart would fail."""
+        """Return whether entries after the newest snapshot are missing or corrupt, so that a restart would fail."""
         return max(self.compaction.journal.first_index - 1, self.compaction.damaged_index) > self.index
 
     def tick(self, applied_index: int, now_s: float) -> None:
@@ -136,7 +133,7 @@ class Snapshotter:
             self._short_index = applied_index
 
     def note_shrunk(self) -> None:
-        """Note that the state has just shrunk, so that a snapshot which is nearly due is cheaper now than later."""
+        """Note that the state has just shrunk, so that the next tick takes a snapshot early, while it is cheap."""
         self._has_shrunk = True
 
     def is_due(self, now_s: float) -> bool:
@@ -144,7 +141,7 @@ class Snapshotter:
         return self.is_wanted and now_s >= self.not_before_s
 
     def compact_past(self, index: int) -> None:
-        """Drop an unrepairable part of the log, up to the applied entry `index`, taking a snapshot first if needed."""
+        """Drop the log up to the applied entry `index`, because it is corrupt. Take a snapshot first if necessary."""
         self.compaction.damaged_index = max(self.compaction.damaged_index, index)
         if self.index < index:
             self.is_wanted = True
@@ -173,7 +170,7 @@ class Snapshotter:
                 raise error
             assert written.info is not None
             if self.is_wanted:
-                self.compaction.pinned = None  # The older snapshot, or the log after it, may be corrupt.
+                self.compaction.pinned = None  # Stop offering the older snapshot, which may be corrupt.
             self._retry_bytes, self.is_wanted = 0, False
             self._adopt(written.info)
 
@@ -182,12 +179,12 @@ class Snapshotter:
     def _adopt(self, info: SnapshotInfo) -> None:
         pinned = self.compaction.pinned
         self.store.forget(name for name in self.store.adopt(info) if pinned is None or name != pinned.name)
-        self.fetcher.remove_partial_files()  # The state is newer than any abandoned download.
+        self.fetcher.remove_partial_files()  # The new snapshot makes abandoned downloads useless.
         logger.info("snapshot index=%d term=%d bytes=%d", info.index, info.term, info.size_bytes)
         self.compaction.compact()
 
     def _relied_on(self) -> list[SnapshotInfo]:
-        """Return the snapshots in use: the two that a restart may need, and the one that followers are fetching."""
+        """Return the snapshots in use: the newest, the previous one as a fallback, and the one offered to followers."""
         snapshots = (self.store.newest, self.store.previous, self.compaction.pinned)
         return [info for info in snapshots if info is not None]
 

@@ -1,10 +1,10 @@
 """Decides when a spare node replaces a failed voter. member_changes.py then makes the change.
 
-A leader decides from what it has seen in its own term, by its monotonic clock. All of these must hold:
+A leader decides from what it has seen in its own term, by its monotonic clock. All of these must be true:
 1. The voter has not answered for `replace_after_s`, which is longer than a reboot. A new leader counts from zero.
-2. All other voters are responsive, because the majority is larger by one during the replacement.
-3. No operator has paused automatic steps.
-4. The spare has kept up with the log for a minute, because commits are about to wait for it.
+2. All other voters are responsive, because the cluster has one more voter during the replacement.
+3. No operator has paused automatic replacements.
+4. The spare has kept up with the log for a minute, because commits will have to wait for it.
 5. The spare has reached the backup target. Otherwise it could not acknowledge writes as a leader.
 6. No zone gains a majority of the voters.
 7. The spare and the other voters have answered just now. If one had died a moment ago, the change would stop payments.
@@ -26,7 +26,7 @@ from raftpay.raft.replication import FollowerProgress
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
 _CHECKS_PER_LAG: Final = 10
-# A spare is reported as unusable only after this long, so that a restart raises no alarm.
+# A spare is reported as unusable only after it has been so for this long, so that restarting it raises no alarm.
 _REPORT_AFTER_S: Final = 30.0
 
 
@@ -80,7 +80,7 @@ class SparePolicy:
         if now_s < self._checked_s + self._lag_s / _CHECKS_PER_LAG:
             return None
         if now_s > self._checked_s + self._lag_s:
-            # This process may have been frozen and missed what happened, so the spares must qualify again.
+            # The last check was long ago, so this process may have been frozen. Start timing the spares again.
             self._current_since_s = {}
         self._checked_s = now_s
         self._commit_indexes.append(commit_index)

@@ -22,7 +22,7 @@ class StateSnapshot(Protocol):
     def files(self) -> Sequence[StateFile]: ...
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the encoded state while the machine keeps running. It is called once, perhaps in another thread."""
+        """Yield the encoded state. This is called once, perhaps in another thread while new entries are applied."""
         ...
 
     def release(self) -> None:
@@ -34,7 +34,7 @@ class EntryConsumer(Protocol):
     """Applies the log's entries one after another, with the same result on every node."""
 
     def prepare(self, index: int, payload: bytes) -> bool:
-        """Do one step of the preparation for the next entry. Return True once it can be applied in one go."""
+        """Do a little of the work that must precede `apply` for this entry. Return True once that work is done."""
         ...
 
     def apply(self, index: int, payload: bytes) -> object:
@@ -52,7 +52,7 @@ class StateMachine(EntryConsumer, Protocol):
     def take_in(self, *, waits: bool = True) -> Steps:
         """Register the history files that were fetched from peers. This runs off the event loop.
 
-        Unless `waits` is true, some files may be left to a later call.
+        With `waits=False`, some files can be left for a later call.
         """
         ...
 
@@ -69,10 +69,10 @@ class StateMachine(EntryConsumer, Protocol):
 class SnapshotOptions:
     """Configures when snapshots are taken, how much log is kept, and how fast files are sent to peers."""
 
-    # A snapshot is taken when the log has grown by this much, and by at least half the last snapshot's size. Without
-    # the second condition, snapshots of many accounts would write more than all transfers do.
+    # A snapshot is taken when the log has grown by this much, and also by half the size of the last snapshot. The
+    # second condition keeps a large ledger from spending most of its disk writes on snapshots.
     log_bytes_max: int = 24 << 20
-    # Each entry counts as this much longer towards `log_bytes_max`, because many small entries are slow to replay.
+    # Each entry adds this many extra bytes to the measured log size, because many small entries are slow to replay.
     entry_bytes: int = 0
     # This much log is always kept, for followers that lag a little.
     tail_bytes: int = 16 << 20
@@ -88,7 +88,7 @@ class SnapshotOptions:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotParts:
-    """Bundles what a node needs to take and install snapshots. `machine` must be restored from the newest one."""
+    """What a node needs to take and install snapshots. `machine` must already hold the newest snapshot's state."""
 
     store: SnapshotStore
     machine: StateMachine

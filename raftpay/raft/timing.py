@@ -2,10 +2,10 @@
 
 The simulator replaces the clock, so that a run can be repeated from its seed.
 
-An election takes two round trips, and must end before the next node campaigns. So the configured times apply on fast
-links. On slow links they all grow in proportion, until the election timeout is `election_round_trips_min` round trips.
-The leader measures the round trip to its nearest majority and sends it with each heartbeat, so that all nodes use the
-same times.
+An election takes two round trips, and must end before the next node campaigns. On fast links the configured times allow
+that. On slow links they are all scaled up, until the election timeout is `election_round_trips_min` round trips. The
+leader measures how long a majority takes to answer. It sends that time with each heartbeat, so that all nodes use the
+same timeouts.
 """
 
 import time
@@ -17,7 +17,7 @@ from pysyncobj import syncobj
 
 from raftpay.raft.options import RaftOptions
 
-# The clock is read many times for each message, and `time.monotonic` is faster than PySyncObj's own function.
+# Replace PySyncObj's clock with the faster `time.monotonic`, because it is read many times for each message.
 syncobj.monotonicTime = time.monotonic
 
 
@@ -37,8 +37,8 @@ def clock_replaced(clock: Callable[[], float]) -> Iterator[None]:
         syncobj.monotonicTime = real
 
 
-# The estimate follows the shortest recent round trip, because queueing inflates the others. A longer measurement raises
-# it only by this factor, so at twenty heartbeats a second it doubles in 17 seconds.
+# A round trip estimate drops at once, but rises by at most this factor per heartbeat, since a slow reply may only have
+# been queued. At twenty heartbeats a second, the estimate can double in 17 seconds.
 RISE: Final = 1.002
 # The timeouts never grow by more than this factor, whatever round trip is measured.
 FACTOR_MAX: Final = 10.0
@@ -49,8 +49,9 @@ class AdaptiveTimeouts:
 
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
-        # The timeouts are based on `round_trip_us`, which is 0 until measured. `distance_us` is the leader's ping time
-        # to a majority, and sets how many commands are in flight. It rises at once if an idle link becomes slow.
+        # Two estimates of the round trip to a majority, both 0 until measured. `round_trip_us` comes from heartbeats,
+        # rises slowly, and scales the timeouts. `distance_us` comes from pings and can rise at once, so that a leader
+        # soon keeps more commands in flight on a link that has become slow.
         self.round_trip_us = self.distance_us = 0
         self.round_trips_us: dict[str, int] = {}
         self._scale(1.0)
@@ -66,7 +67,7 @@ class AdaptiveTimeouts:
         self.round_trips_us[peer] = max(1, min(round_trip_us, int(known * RISE) + 1))
 
     def pinged(self, round_trip_s: float, *, is_quiet: bool) -> None:
-        """Record the ping time to the nearest majority. It may only rise if `is_quiet` rules out queueing."""
+        """Record the ping time to a majority. Ignore an increase unless `is_quiet`, as heavy traffic could cause it."""
         round_trip_us = int(min(round_trip_s, 1.0) * 1e6)
         self.distance_us = round_trip_us if is_quiet else min(self.distance_us, round_trip_us)
 

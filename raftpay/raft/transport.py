@@ -29,7 +29,7 @@ from raftpay.wire.sockets import Listener, SendBuffer, dial, listen
 logger = logging.getLogger("raftpay.raft")
 
 HELLO_TIMEOUT_S: Final = 3.0
-# A dial is restarted only after this long, so that two nodes which dial each other do not interrupt one another.
+# A connection attempt is restarted only once it is this old. Otherwise two nodes could keep restarting each other's.
 STALE_DIAL_S: Final = 1.0
 # A connection may buffer at most this many bytes before its hello is accepted.
 HELLO_BYTES_MAX: Final = 4096
@@ -37,7 +37,7 @@ HELLO_BYTES_MAX: Final = 4096
 UNKNOWN_CONNECTIONS_MAX: Final = 64
 # The last refusal is remembered for this many node names, so that a node which keeps dialling is logged only once.
 REFUSED_MAX: Final = 100
-# Every release refuses a peer of another protocol version with these words, so they must not change.
+# This matches the error for a peer of another protocol version. Other releases parse it, so never reword that error.
 _OTHER_VERSION: Final = re.compile(r"(\S+) speaks version (\d+) of the peer protocol, the caller (\d+)")
 
 
@@ -53,7 +53,7 @@ class PeerEvents:
     received: Callable[[str, Message], None]
     # Called when part of a long message or of a file has arrived.
     receiving: Callable[[str], None]
-    # These two are called when our connection to the peer opens or closes.
+    # `connected` and `disconnected` are called when our outgoing connection to the peer opens and closes.
     connected: Callable[[str], None]
     disconnected: Callable[[str], None]
     # Called when the peer's connection to this node has closed.
@@ -92,8 +92,7 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
 
 
 def version_problem(reason: str) -> str:
-    """Return advice for the operator if a peer's refusal is about the protocol version, and otherwise an empty
-    string."""
+    """Return advice for the operator if a peer refused us because of the protocol version, else ""."""
     found = _OTHER_VERSION.fullmatch(reason)
     if found is None:
         return ""
@@ -141,14 +140,14 @@ class _Connection(asyncio.Protocol):
         is_long = False
         try:
             if self.peer is None and len(data) > HELLO_BYTES_MAX:
-                # Refuse the data without decoding it, because thousands of tiny frames would stall the node.
+                # Refuse the data without decoding it. It could be thousands of tiny frames, which would stall the node.
                 raise ProtocolError(f"{len(data)} bytes came at once, expected a hello")
             for payload in self.decoder.feed(data):
                 if self.is_closed:
                     return
                 message = messages.decode(payload)
                 self._on_message(self, message)
-                # File chunks bypass the engine, so tell it that the peer is alive. It sees entries itself.
+                # Report a file chunk to the engine as a sign of life, because the engine never sees the chunk itself.
                 is_long = is_long or isinstance(message, FileChunk)
             if (is_long or self.decoder.has_partial_payload) and not self.is_closed:
                 self._on_part(self)
@@ -180,7 +179,7 @@ class _Connection(asyncio.Protocol):
     def send(self, priority: FramePriority, frames: Sequence[bytes]) -> int:
         """Queue a message's frames by priority and write what the socket takes. Return the bytes still queued."""
         assert self.transport is not None
-        if len(frames) == 1 and not self._is_full:  # The queue is empty, so write directly.
+        if len(frames) == 1 and not self._is_full:  # Nothing is queued while the send buffer has room.
             self.transport.write(frames[0])
         else:
             self._outbox.put(priority, frames)
@@ -221,7 +220,7 @@ class _Dialler:
         # The connection on which messages are sent, once the peer has accepted our hello.
         self.connection: _Connection | None = None
         self._wake = asyncio.Event()
-        # The timeout and the start time of the current dial, until the peer replies.
+        # While a connection attempt waits for the peer's reply: its timeout, and the time at which it began.
         self._waiting: asyncio.Timeout | None = None
         self._dialled_s = 0.0
         self._accepted: asyncio.Future[HelloReply] | None = None
@@ -231,7 +230,7 @@ class _Dialler:
         self._unauthenticated = LogThrottle()
 
     def wake(self) -> None:
-        """Dial the peer now, because it has just connected to us. Restart a dial that has long been unanswered."""
+        """Dial the peer now, because it has just connected to us. Restart a pending attempt that seems stuck."""
         self._wake.set()
         now_s = asyncio.get_running_loop().time()
         is_stale = now_s - self._dialled_s > STALE_DIAL_S
@@ -301,7 +300,7 @@ class _Dialler:
     def _on_lost(self, connection: _Connection) -> None:
         if self._accepted is not None and not self._accepted.done():
             self._accepted.set_exception(ConnectionResetError("closed during the hello"))
-            # Mark the exception as retrieved, because the dial may have been abandoned already.
+            # Read the exception, so that asyncio does not log it if nobody awaits this future any more.
             self._accepted.exception()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
@@ -346,7 +345,7 @@ class PeerTransport:
         # The dialler of each peer, with the task that runs it. This is empty until `start`.
         self._diallers: dict[str, tuple[_Dialler, asyncio.Task[None]]] = {}
         self._peers: dict[str, str] = {}
-        # The addresses of peers that joined in a configuration which we lack yet. They are dialled so we can reply.
+        # The addresses of peers that called us but are only in a newer configuration than ours. We dial them to reply.
         self._unlisted: dict[str, str] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         # The newest incoming connection from each peer.
@@ -356,7 +355,7 @@ class PeerTransport:
         self._unauthenticated = LogThrottle()
         # The last encoded message is cached, because the same message often goes to several followers.
         self._encoded: tuple[Message, tuple[FramePriority, list[bytes]]] | None = None
-        # The peers that are not dialled, and those that are not listened to. Both are empty unless `cut` was called.
+        # For a simulated partition (`cut`): the peers that we do not dial, and the peers that we do not read from.
         self._cut_to: set[str] = set()
         self._cut_from: frozenset[str] = frozenset()
 

@@ -2,5 +2,5 @@
 
 The old ledger is the ledger from before the loss (old_ledger.py), and the new ledger is the live one. comparison.py
 finds the differences, and report.py writes them to files. For `--apply`, planner.py makes a plan and replay.py sends
-it. mistakes.py withholds what a point-in-time restore was meant to undo.
+it. mistakes.py leaves out the payments that a point-in-time restore was meant to undo.
 """

@@ -1,6 +1,6 @@
-"""Says what an account change or an admin action affected, and how to repeat it. planner.py decides whether to.
+"""Works out what a lost account change or admin action affected, and builds the request that repeats it.
 
-Everything here follows from structured records: note rows, and the subjects of audit rows (ledger/audit.py).
+planner.py decides whether to repeat it. ledger/audit.py defines how admin actions are recorded.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,23 +24,23 @@ Effect = Operate | UpdateAccount | Access | SetSetting
 
 
 class Affected(NamedTuple):
-    """Identifies something that an operator can change. Of two changes to the same thing, the later one stands."""
+    """Identifies one thing that an operator can change, such as an account's limit or a token's role."""
 
-    # The kind of the account's event, or the SubjectKind of an admin action.
+    # The event kind for an account change, such as "account.limit_set", or the `SubjectKind` of an admin action.
     kind: str
-    # The name by which --include, --skip and --mistake refer to it.
+    # The account id, token name or other name by which --include, --skip and --mistake refer to this thing.
     name: str
 
 
 def subjects_of(
     events: Sequence[Change], lookup: Callable[[Sequence[str]], list[AuditSubject | None]]
 ) -> dict[int, AuditSubject]:
-    """Return the subject of each admin action among these events, by its time. `lookup` reads the events' ledger."""
+    """Return what each admin action among `events` changed, keyed by its time. `lookup` fetches that by audit id."""
     actions = [event for event in events if event.act]
     try:
         stored = lookup([audit_id(event.time) for event in actions]) if actions else []
     except Rejected as error:
-        # Nodes of an older release do not know the query, and their ledger has only text.
+        # Nodes of an older release do not support this lookup. The actions' descriptions are then parsed instead.
         if error.code != "unsupported":
             raise
         stored = [None] * len(actions)
@@ -59,12 +59,12 @@ def affected_by(event: Change, subjects: dict[int, AuditSubject]) -> Affected:
 
 
 def effect_of(event: Change, subjects: dict[int, AuditSubject], old: Ledger) -> Effect | None:
-    """Return the change that repeats an event, or None if only its audit row comes back, as for a member change."""
+    """Return the request that repeats an event, or None if only its audit record is replayed, as for a new member."""
     if event.metadata is not None:
         return UpdateAccount(event.account_id, dict(event.metadata), event.by)
     if event.account_id:
-        # The limit is always forced. An event does not say whether it was forced originally, and it must hold either
-        # way.
+        # Always force a new overdraft limit. The event does not say whether the original was forced, and the replay
+        # must succeed in either case.
         action = ACCOUNT_ACTIONS[event.kind] if event.overdraft_limit is None else OperatorAction.FORCE_OVERDRAFT_LIMIT
         return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
     subject = subjects[event.time]
@@ -82,7 +82,7 @@ def effect_of(event: Change, subjects: dict[int, AuditSubject], old: Ledger) -> 
 
 
 def describe(event: Change) -> str:
-    """Describe a change to an account that has no audit row."""
+    """Describe an account change for the plan, such as "freeze alice"."""
     if event.kind not in ACCOUNT_ACTIONS:
         return f"update {event.account_id}"
     limit = "" if event.overdraft_limit is None else f" {event.overdraft_limit}"

@@ -40,8 +40,8 @@ from raftpay.payments.csv_export import fits_in_line
 from raftpay.payments.ids import RETRY_PREFIX, next_id
 from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
 
-# `raftpay pay` writes records with these id prefixes once all payments of a file are made. If they were brought back
-# too early, they would hide the payments that are still missing.
+# `raftpay pay` marks a file as fully paid with records that have these id prefixes. Replaying such a record before the
+# file's payments would hide the payments that are still missing.
 _CONCLUSIONS: Final = ("through:", "done:")
 _ENDED_SINCE: Final = "The hold that it posted has ended: --apply can bring it back as a plain transfer"
 CAPTURED_SINCE: Final = "Its hold was captured by another request in the new ledger"
@@ -56,14 +56,14 @@ _LAPSED: Final = "Its hold has ended in the new ledger, but would be open still:
 _IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
 _MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
 _OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not end it if somebody else sent it again"
-# A lost transfer with one of these objections must not be resent unchanged. In order: the ledger would refuse it and
-# use up its id; it would be paid twice if the refusal of its first id was lost too; it would be mistaken for paid; it
-# would take effect without the rest of its chain; and, for the last two, the hold would get a different maker.
+# A lost transfer with one of these objections gets no command to resend it. Resent unchanged, it would be refused and
+# use up its id (_ENDED_SINCE), might be paid twice (_RETRIED_BY_PAY), would pass for paid (_ANOTHER_RUN), would take
+# effect without its chain (_IN_A_CHAIN), or would give the hold a different maker (the last two).
 UNSAFE_TO_RESEND: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY, _OF_A_LIMITED_MAKER)
 # A hold that ends without being posted has one of these statuses.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
-# Each bisection step first reads this many rows, which usually include a transfer that a client sent.
+# The search for the point where the ledgers diverge reads this many rows at a time, and more only if none is usable.
 _PROBED: Final = 16
 _CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -108,11 +108,11 @@ class TransferFinding:
     # `then` and `now` are the transfer in the old and the new ledger, or None where it is missing.
     then: TransferRecord | None
     now: TransferRecord | None = None
-    # An explanation for the operator, or "" if the fate needs none.
+    # An explanation for the operator, or "" if `fate` says enough.
     why: str = ""
     # The pending transfer that is open in the new ledger only because this post or void was lost.
     hold: TransferRecord | None = None
-    # True if the report must not offer a command that brings this transfer back (see mistakes.py).
+    # True if the report must not offer a command for this transfer, for example because it may be a mistake.
     is_withheld: bool = False
 
     @property
@@ -125,7 +125,7 @@ class TransferFinding:
 
 @dataclass(frozen=True, slots=True)
 class AccountFinding:
-    """Describes an account that the new ledger lacks, or has with another identity, status, limit or metadata."""
+    """Describes an account that is missing from the new ledger, or whose settings or status differ there."""
 
     then: AccountRecord
     now: AccountRecord | None
@@ -168,10 +168,10 @@ def compare_transfers(
 
 
 def shared_until(old: Ledger, new: LedgerReader) -> int:
-    """Return a ledger time before which both ledgers have the same transfers.
+    """Return a ledger time before which both ledgers have the same transfers, found by bisection.
 
-    Timestamps are unique, except those of imported transfers. So a transfer that has the same timestamp in both ledgers
-    was made before the recovery, and so was everything before it.
+    A transfer with the same id and timestamp in both ledgers was made before the recovery, and so was everything before
+    it. Imported transfers prove nothing, because their senders choose the timestamps.
     """
     low, high = 0, old.time + 1
     while low < high:
@@ -210,25 +210,25 @@ class LedgerComparison:
         self._payments_since = _PaymentFilter(lambda one: (one.debit_account, one.credit_account, one.amount))
         # The pairs of accounts, in either direction, with a payment or hold that the old ledger does not have.
         self._pairs_since = _PaymentFilter(lambda one: tuple(sorted((one.debit_account, one.credit_account))))
-        # Payments of the new ledger, keyed by the id under which `--retry-refused` had made them in the old ledger.
+        # New payments that the old ledger had refused, keyed by the id under which `raftpay pay` had retried them.
         self._retried: dict[str, TransferRecord] = {}
-        # The old `raftpay pay` runs whose run number, and so whose payment ids, another run has taken since.
+        # The `raftpay pay` runs of the old ledger whose run number, and so whose payment ids, a new run has reused.
         self._replaced = set[str]()
         # The holds that the current page refers to, as the old ledger has them.
         self._holds: dict[str, TransferRecord] = {}
-        # For each hold that the new ledger adjusted or partly posted, that request's old time, or TIME_MAX if it is
-        # new.
+        # Maps each hold that the new ledger has adjusted or partly captured to the time at which the old ledger had the
+        # same request, or to TIME_MAX if it never had it.
         self._changed: dict[str, int] = {}
-        # The holds of the old ledger that the new ledger has captured with a request unknown to the old ledger.
+        # The old ledger's holds that were captured in the new ledger by a request that the old ledger never had.
         self._captured_since = set[str]()
-        # The holds of the old ledger whose final post or void in the new ledger `scan_new` has seen.
+        # The old ledger's holds that `scan_new` has seen end in the new ledger, by a final capture or a void.
         self._seen_ending = set[str]()
-        # `_is_linked` is true if the last old transfer was linked to the next. The other two flags say whether the new
-        # ledger has any retries or transactions since the recovery; if not, their lookups are skipped.
+        # `_is_linked` is true if the previous old transfer was linked to the next. The other two flags save lookups if
+        # the new ledger has had no `raftpay pay` retries, or no transactions, since the recovery.
         self._is_linked = self._has_retries = self._has_transactions = False
 
     def scan_new(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
-        """Note a page of the new ledger's transfers, and yield those that the old ledger had refused.
+        """Record facts about a page of the new ledger's transfers, and yield those that the old ledger had refused.
 
         All transfers since the recovery must pass through this method before `compare_old` is called.
         """
@@ -254,7 +254,7 @@ class LedgerComparison:
                 yield TransferFinding(TransferFate.OTHERWISE, None, now, why)
 
     def _note_holds(self, rows: Sequence[TransferRecord]) -> None:
-        """Remember what these rows of the new ledger did to holds that the old ledger knows."""
+        """Record which holds of the old ledger were captured or ended by these rows of the new ledger."""
         holds = self._old.lookup_transfers([row.hold_id for row in rows])
         rows = [row for row, hold in zip(rows, holds, strict=True) if hold is not None]
         for now, then in zip(rows, self._old.lookup_transfers([row.id for row in rows]), strict=True):
@@ -270,13 +270,11 @@ class LedgerComparison:
         return hold.id in self._captured_since or (self._has_just_ended(hold) and hold.captured != 0)
 
     def _has_just_ended(self, hold: TransferRecord) -> bool:
-        """Return whether a hold ended after `scan_new` read its rows, which can happen because the new ledger is in
-        use."""
+        """Return whether the hold has ended in the live ledger since `scan_new` read that ledger's transfers."""
         return hold.pending_status in ("posted", "voided") and hold.id not in self._seen_ending
 
     def _is_repeated_too_late(self, now: TransferRecord) -> bool:
-        """Return whether a void or final capture was resent only after a capture that the original would have
-        prevented."""
+        """Return whether this resent void or final capture came too late to stop another capture of its hold."""
         if not now.flags & (POST | VOID) or now.flags & (ADJUST | KEEP_REST):
             return False
         if now.hold_id in self._captured_since:
@@ -302,16 +300,15 @@ class LedgerComparison:
     def compare_old(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
         """Yield a finding for each transfer in this page of the old ledger that is missing or was made again.
 
-        A finding is about a client's request, so the rows that the ledger writes to continue a hold get none.
+        Rows that the ledger itself added for the rest of a changed hold are skipped, because no client sent them.
         """
-        # The holds are looked up by id, because the rows of a query do not show how a whole hold ended.
+        # Look the holds up by id, because only a lookup shows how a hold ended after adjustments or partial captures.
         ids = [record.hold_id for record in records if record.flags & (PENDING | POST | VOID)]
         self._holds = {hold.id: hold for hold in self._old.lookup_transfers(ids) if hold}
         records = [self._holds.get(one.id) or _by_hold_id(one) for one in records if not one.is_successor]
         found = self._find(record.id for record in records)
         missing = [record for record in records if record.id not in found]
-        # `raftpay pay --retry-refused` pays a line under the next id once its first id was refused, so look for that id
-        # too.
+        # A missing payment may have been refused and then paid by `raftpay pay --retry-refused` under its next id.
         retried = self._find(next_id(record.id) for record in missing if self._has_retries)
         targets = self._find(record.target_id for record in missing if record.target_id)
         taken = self._transactions_among([record.id for record in missing if self._has_transactions])
@@ -321,7 +318,7 @@ class LedgerComparison:
             now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
             if now is not None and _is_shared(then, now):
                 continue
-            # A retry's id does not show which run made it, so every retry is suspect once any run has been replaced.
+            # A retry's id does not name its `raftpay pay` run, so it may belong to a run whose number was reused.
             if self._replaced and (run_record(then.id) in self._replaced or _is_retry(then)):
                 yield TransferFinding(TransferFate.DECIDE, then, now, _ANOTHER_RUN)
             elif then.id in self._replaced:
@@ -341,7 +338,7 @@ class LedgerComparison:
                 yield TransferFinding(TransferFate.AGAIN, then, now)
 
     def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
-        """Return the ids of the `raftpay pay` runs behind these records that differ in the new ledger."""
+        """Return the `raftpay pay` runs of these records whose number belongs to a different run in the new ledger."""
         asked = list(dict.fromkeys(run_record(record.id) for record in records))
         begun = [one for one in (*records, *self._old.lookup_transfers(asked)) if one is not None and is_run(one)]
         found = self._find(one.id for one in begun)
@@ -383,7 +380,7 @@ class LedgerComparison:
         return self.pending_status(self._holds[id_]) in _ENDED and not self._holds[id_].captured
 
     def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> TransferFinding:
-        """Classify a lost transfer. `target` is the transfer that it posts, voids or reverses, from the new ledger."""
+        """Classify a lost transfer. `target` is the new ledger's transfer that it posts, voids or reverses."""
         flags, target_status = then.flags, "" if target is None else self.pending_status(target)
         if is_conclusion(then):
             return TransferFinding(TransferFate.NOTHING, then, why="`raftpay pay` records it again by itself")
@@ -398,7 +395,7 @@ class LedgerComparison:
         return TransferFinding(TransferFate.DECIDE if why else TransferFate.LOST, then, why=why, hold=hold)
 
     def pending_status(self, hold: TransferRecord) -> str:
-        """Return the status that a hold has once the ledger is open, when overdue holds expire before any post."""
+        """Return the hold's status, counting an overdue hold as expired, as it will be once the ledger is opened."""
         # Nodes of an older release do not report `expires_at`, so it is then computed from the timeout.
         is_due = 0 < (hold.expires_at or (hold.timeout_s and hold.timestamp + hold.timeout_s * 10**9)) <= self._now_ns
         return "expired" if is_due and hold.pending_status == "pending" else hold.pending_status
@@ -417,7 +414,7 @@ class LedgerComparison:
         return ""
 
     def _replacement(self, hold: TransferRecord) -> str:
-        """Say what may have replaced a lost capture of this hold, which has ended in the new ledger, or return ""."""
+        """For a lost capture of this ended hold, return why it may have been paid in another way since, or ""."""
         if self._may_be_captured_since(hold):
             return f"{CAPTURED_SINCE}: perhaps instead of it"
         if hold in self._pairs_since:
@@ -427,9 +424,9 @@ class LedgerComparison:
         return ""
 
     def _can_be_doubtful(self, record: TransferRecord) -> bool:
-        """Return whether `doubt` applies to this lost transfer. Records of `raftpay pay` and most voids are harmless.
+        """Return whether this lost transfer must be checked with `doubt` before it is replayed.
 
-        A void is doubtful only if bringing it back would hide a capture that it should have prevented.
+        Bookkeeping records of `raftpay pay` need no check. A void needs one only if its hold has been captured since.
         """
         is_void = record.flags & (VOID | ADJUST) == VOID
         return record.target_id in self._captured_since if is_void else record.debit_account != FILES
@@ -466,7 +463,7 @@ def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]
     if all(leg.fate is legs[0].fate for leg in legs) and legs[0].fate is not TransferFate.DECIDE:
         return list(legs)
     odd = [leg for leg in legs if leg.fate is not TransferFate.LOST]
-    # Find a leg that is unsafe to resend. If there is such a leg, no command is offered for the whole transaction.
+    # If any leg is unsafe to resend, the whole transaction gets that leg's reason, and no command is offered.
     worst = next(
         (leg for leg in odd if leg.is_withheld or leg.why in UNSAFE_TO_RESEND or leg.fate is not TransferFate.DECIDE),
         None,
@@ -482,9 +479,9 @@ def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]
 
 
 class _PaymentFilter:
-    """Remembers payments by a key in a Bloom filter, so that memory does not grow with their number.
+    """A Bloom filter of payments, indexed by `key`, whose memory does not grow with their number.
 
-    About a thousand in ten million lookups are false positives, which only give the operator more to decide.
+    About one lookup in ten thousand is a false positive, which only leaves one more payment for the operator to decide.
     """
 
     def __init__(self, key: Callable[[TransferRecord], Hashable]) -> None:
@@ -519,7 +516,7 @@ def _is_shared(then: TransferRecord, now: TransferRecord) -> bool:
 def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
     """Return whether both records result from the same request.
 
-    A replay may drop the hold, or add or drop a value date (ledger/rules/replays.py), so those differences are ignored.
+    Two differences that `--apply` can cause are ignored: a missing link to the hold, and a value date on only one side.
     """
     if then.flags & (POST | VOID) and not now.target_id:
         flags, amount = then.flags & ~(POST | VOID | KEEP_REST | ADJUST), 0 if then.flags & VOID else then.amount
@@ -530,7 +527,7 @@ def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
 
 
 def _by_hold_id(record: TransferRecord) -> TransferRecord:
-    """Return the record with the hold id that its request named as the target, not the id of the hold's latest row."""
+    """Return the record as its sender would know it: naming the hold's id, not an internal row of that hold."""
     return replace(record, target_id=record.hold_id) if " " in record.target_id else record
 
 
@@ -552,7 +549,7 @@ def as_sent(record: TransferRecord) -> Transfer:
         record.credit_account,
         amount,
         code=record.code,
-        # `raftpay pay` links its own bookkeeping records, but reads each separately, so they are resent without flags.
+        # The bookkeeping records of `raftpay pay` are resent unlinked. That is safe, because it reads them one by one.
         flags=0 if record.debit_account == FILES else flags,
         reference=record.reference,
         currency=record.currency,
@@ -567,7 +564,7 @@ def transaction_as_sent(record: TransactionRecord) -> Transaction:
     """Return the request that would create this transaction record."""
     legs = [replace(leg, flags=leg.flags & ~_LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
     legs = [replace(leg, debit_account="", credit_account="") if leg.flags & REVERSAL else leg for leg in legs]
-    # If a reversal's legs inherited metadata from their targets, send none, because it would replace theirs.
+    # Send no metadata if a reversal's legs inherited theirs from the reversed transfers, or it would be overwritten.
     is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
     metadata = None if is_inherited else record.metadata or None
     return Transaction(record.id, legs, record.conditions, metadata, record.reverses)

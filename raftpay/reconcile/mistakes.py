@@ -23,12 +23,12 @@ _REPEATED: Final = "This mistake was sent again after the restore: reverse it, a
 
 
 class MistakeFilter:
-    """Withholds the mistakes, and what depended on them, from the findings of one comparison, taken in order.
+    """Marks the lost transfers that must not be replayed: the mistakes, and the transfers that depended on them.
 
-    `mistakes` holds ids of transfers, transactions or accounts, where a final * matches any suffix. If it is empty,
-    every lost transfer may be a mistake. `unaffected` names accounts whose later payments did not depend on the
-    mistakes. `known` holds the mistakes that the restore itself named, which stay undone too, but may be only the first
-    of many.
+    Pass it the findings of one comparison in their original order. `mistakes` lists ids of transfers, transactions or
+    accounts, where a final * matches any suffix. If it is empty, all lost transfers are withheld. `unaffected` lists
+    accounts whose later payments did not depend on the mistakes. `known` lists the mistake given to `restore --before`.
+    It stays undone too, but does not count as naming the mistakes, because more may have followed.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class MistakeFilter:
         self._withheld: dict[str, str] = {}
         self._funded: dict[str, str] = {}
         self._drained: dict[str, str] = {}
-        # The mistake that affects the linked chain of the next transfer, or "".
+        # The mistake because of which the rest of the current linked chain or transaction is withheld, or "".
         self._chain = ""
 
     def is_mistake(self, id_: str) -> bool:
@@ -53,7 +53,7 @@ class MistakeFilter:
         return bool(names)
 
     def check_all_seen(self) -> None:
-        """Raise ConfigError if a named mistake matched nothing, because after a typo the real mistake would be paid."""
+        """Raise ConfigError if a --mistake matched nothing. After a typo, the real mistake would be replayed."""
         if self._unseen:
             raise ConfigError(
                 f"--mistake {', '.join(self._unseen)} matches nothing that the restore left out, so no file was "
@@ -71,7 +71,7 @@ class MistakeFilter:
         return [self.revise(leg) for leg in legs]
 
     def _is_named(self, then: TransferRecord) -> bool:
-        # Every name is tested, without stopping at the first match, so that each matching name is marked as seen.
+        # `sum` is used and not `any`, because `is_mistake` must see every name to record which ones have matched.
         names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
         return sum(map(self.is_mistake, names)) > 0
 
@@ -115,7 +115,7 @@ class MistakeFilter:
         funded, drained = then.credit_account, then.debit_account
         if then.flags & TransferFlag.VOID_PENDING:
             funded, drained = drained, funded
-        # A refund does not make its account suspect: without the mistake, the account has that money anyway.
+        # Withholding a refund of a mistake leaves the account no poorer, so its later payments need not be withheld.
         is_refund = cause != then.id and funded in self._drained
         if funded not in self._unaffected and not is_refund:
             self._funded.setdefault(funded, cause)

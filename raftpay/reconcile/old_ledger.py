@@ -1,4 +1,4 @@
-"""Finds the ledger from before a loss in the directories that an operator names, and says what it cannot show.
+"""Finds the ledger from before a loss in the directories that an operator names, and checks that it is the right one.
 
 A comparison with the wrong data would find nothing missing. So data that cannot contain any lost request is refused,
 and data that may contain only some of the lost requests causes a warning.
@@ -23,7 +23,7 @@ from raftpay.storage.overlay import OverlayDisk
 
 @dataclass(frozen=True, slots=True)
 class Ancestry:
-    """Describes which clusters held the new ledger before the current cluster did."""
+    """Identifies the cluster that runs the new ledger, and the clusters that ran this ledger before it."""
 
     cluster_id: str
     bootstrap_id: int
@@ -35,8 +35,7 @@ class Ancestry:
 
     @property
     def lost_id(self) -> int:
-        """Return the bootstrap id of the cluster that was lost last. Without a loss, return the predecessor's
-        id, or 0."""
+        """Return the bootstrap id of the last cluster whose payments may be lost, else of the previous one, or 0."""
         predecessors = {after: before for before, after in pairwise([*self.ancestors, self.bootstrap_id])}
         return (
             predecessors.get(self.epoch.lineage, self.epoch.origin_id) if self.epoch.is_open else self.epoch.origin_id
@@ -77,7 +76,7 @@ def _read(paths: Sequence[Path], new: Ancestry, to_index: int | None) -> Iterato
 
 
 def _try_find(path: Path, new: Ancestry) -> Path | None:
-    """Return `path` if it has the lost cluster's data, or else its newest set-aside subfolder that does, or None."""
+    """Return the folder with the lost cluster's data: `path` itself, its newest such `aside-` subfolder, or None."""
     for folder in (path, *sorted(path.glob(f"{ASIDE_PREFIX}*"), reverse=True)):
         try:
             bootstrap_id = HardStateFile.open(OverlayDisk(folder), read_identity(folder)[0]).bootstrap_id
@@ -118,7 +117,7 @@ def check_old_ledger(old: RebuiltLedger, new: Ancestry) -> None:
 def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator[str]:
     """Yield a warning for each way in which requests may have been lost that a comparison with `old` cannot detect."""
     epoch = old.replica.machine.epoch
-    # A ledger that was closed for its successor is complete, because it acknowledged nothing after its closing entry.
+    # The old data is complete if it is from a majority of the disks, or ends with the entry that closed the ledger.
     if not old.is_of_majority and not epoch.successor:
         source = "this backup" if is_backup else "these disks, which are not a majority of its voters"
         yield f"The old cluster may have acknowledged requests that never reached {source}."

@@ -1,5 +1,4 @@
-"""Defines the items and options of a plan for `raftpay reconcile --apply`. planner.py makes it, and replay.py
-sends it."""
+"""Defines the items and options of a plan for `raftpay reconcile --apply`."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -45,14 +44,14 @@ class PlanVerdict(Enum):
 class PlanItem(Struct, frozen=True, array_like=True):
     """Describes one thing that the new ledger lacks: a chain of transfers, a transaction, a change or a refused id."""
 
-    # The row of the summary under which this item is counted.
+    # The label under which the summary counts this item, such as "holds" or "refused ids".
     kind: str
     # The ids that --include and --skip match. A transaction's own id comes first.
     ids: Sequence[str]
-    # The step that brings the item back, or None unless the verdict is BRING.
+    # The request that replays this item. It is None unless the verdict is BRING.
     step: Step | None
     verdict: PlanVerdict = PlanVerdict.BRING
-    # The reason why the item does not come back.
+    # Why the item is not replayed, or "".
     why: str = ""
     records: Sequence[TransferRecord] = ()
     # A description of the account change or audit event, if the item is one.
@@ -69,7 +68,7 @@ class PlanOptions:
     # Transfers in the old ledger after this ledger time may never have been committed.
     certain_until: int
     now_ns: int
-    # Creates a new filter for each plan, or returns None if the loss was accidental and nothing was to be undone.
+    # Creates a fresh `MistakeFilter` for each plan. It returns None if the recovery was not meant to undo anything.
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()

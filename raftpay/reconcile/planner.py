@@ -4,10 +4,10 @@ A plan follows from the two ledgers alone, so an interrupted run needs no progre
 come back. A plan is made page by page. It is made once to show it, again to send it if the ledger has changed since,
 and finally to confirm that nothing is left.
 
-1. Refused ids come first, because without them a sender who repeats a refused payment would pay it after all.
+1. The ids that the old ledger refused are used up first. Otherwise a retry of a refused payment could now succeed.
 2. Everything else comes in its original order, in whole chains and transactions.
-3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
-4. A transfer keeps its value date, unless that day is closed now. A period is closed again only with its old figures.
+3. A freeze, limit or grant from the old ledger never overrides a later one in the new ledger.
+4. A transfer keeps its value date, unless that day is closed now. A period is closed again only if its totals match.
 5. A capture whose hold has ended comes back as a plain transfer, unless another payment may have replaced it.
 6. A request that does not come back is listed with the reason, even if it would change nothing now.
 """
@@ -79,7 +79,7 @@ from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanOptions, PlanVerdic
 
 # Lookups ask for at most this many records, which fit into one reply even with the largest metadata.
 _ASKED_MAX: Final = 400
-# The summary counts a transfer under the first of these flags that it has.
+# These are the summary's labels for transfers, by flag. The first flag that a transfer has decides.
 _KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", ADJUST: "adjustments", VOID: "voids"}
 REDATED: Final = "moved to today"
 CLOSINGS: Final = "period locks"
@@ -92,10 +92,9 @@ T = TypeVar("T")
 
 
 def all_missing(old: Ledger, archive: Archive | None, new: LiveLedger, choices: PlanOptions) -> Iterator[PlanItem]:
-    """Yield a plan item for everything that the new ledger lacks.
+    """Yield a plan item for everything that the new ledger lacks. Nothing else may use `old` meanwhile.
 
-    Nothing else may use `old` meanwhile. `archive` holds the old ledger's sealed rows, if any have left memory. Raises
-    ConfigError at the end if a named mistake matched nothing.
+    `archive` has the old ledger's history on disk, if any. Raises ConfigError at the end if a --mistake is unmatched.
     """
     yield from lost_refusals(old, archive, new)
     yield from _Planner(old, new, choices).items()
@@ -120,7 +119,7 @@ def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger
 
 
 def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
-    """Yield the old ledger's refusals from the segment that contains `row` onwards. Refusals have no timestamps."""
+    """Yield the ids that the old ledger has refused, from the start of the history segment with row number `row`."""
     if archive is not None:
         for manifest in (header.manifest for header in archive.sealed.headers[: old.boundaries[0].number]):
             if manifest.rows.last >= row and manifest.failed.count:
@@ -138,20 +137,20 @@ class _Planner(LedgerComparison):
     def __init__(self, old: Ledger, new: LiveLedger, choices: PlanOptions) -> None:
         super().__init__(old, new, choices.certain_until, choices.now_ns, trusts_ids=choices.trusts_ids)
         if old.changes.end is None:
-            # An empty command upgrades an older ledger, because the change feed covers everything only from command
-            # version 4.
+            # The plan reads the change feed, which is complete only from command version 4. An empty command upgrades
+            # an older ledger to that version.
             old.apply(Command(old.time + 1, []))
         self._live, self._choices, self._mistake_filter = new, choices, choices.mistake_filter()
         self._since = max(0, shared_until(old, new) - 1)
-        # The verdict for each transfer id, and each ("account", id), that does not come back.
+        # The verdict for each transfer id, and each ("account", id), that will not be replayed.
         self._absent: dict[str | tuple[str, str], PlanVerdict] = {}
-        # `_differs_from` is the first value date whose figures will differ from the old ledger's. `_expired` holds the
-        # requests of the current page after which their holds timed out.
+        # `_differs_from` is the first value date on which the two ledgers' totals will differ. `_expired` has the
+        # current page's result of `_last_before_expiry`.
         self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
         # Maps each lost capture of the current page to its hold, if that hold has ended in the new ledger.
         self._ended_holds: dict[str, TransferRecord] = {}
-        # Maps each old transfer that has, or will get, another value date in the new ledger to that day's number.
+        # Maps the id of each old transfer whose value date differs, or will differ, in the new ledger to its new day.
         self._new_days: dict[str, int] = {}
 
     def items(self) -> Iterator[PlanItem]:
@@ -201,9 +200,9 @@ class _Planner(LedgerComparison):
                 yield from self._transfers(legs, unit[-1].transaction, spent)
 
     def _last_before_expiry(self, rows: Sequence[TransferRecord]) -> set[str]:
-        """Return the ids of the requests among these rows that were the last to change a hold before it expired.
+        """For each hold in these rows that later expired, return the id of the last request that placed or changed it.
 
-        A row that continues a hold directly follows the request that caused it.
+        A request that changes a hold is directly followed by a successor row, which carries the rest of the hold.
         """
         makers = {row.id: rows[at - row.is_successor].id for at, row in enumerate(rows) if row.flags & PENDING}
         found = _looked_up(self._old.lookup_transfers, [*makers, *map(next_successor_id, makers)])
@@ -226,8 +225,7 @@ class _Planner(LedgerComparison):
                 self._new_days[now.id] = self._counted_on(now)
 
     def _moves_to_today(self, record: TransferRecord) -> bool:
-        """Return whether a transfer must be redated: its day is closed now, or precedes the transfer that it
-        reverses."""
+        """Return whether the transfer must count today, because its day is closed now or precedes what it reverses."""
         day, earliest = self._counted_on(record), 0
         if day >= self._today:
             return False
@@ -279,7 +277,7 @@ class _Planner(LedgerComparison):
             yield PlanItem("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
 
     def _was_opened_otherwise(self, then: AccountRecord, now: AccountRecord) -> bool:
-        """Return whether an account was reopened with another limit or other metadata, and not changed afterwards."""
+        """Return whether the account was created again with another limit or metadata, and has kept that since."""
         differs = {
             "limit_set": now.overdraft_limit != then.overdraft_limit,
             "metadata_set": now.metadata != then.metadata,
@@ -293,7 +291,7 @@ class _Planner(LedgerComparison):
 
     @cached_property
     def _decided(self) -> dict[Affected, set[int]]:
-        """Return the times at which each thing was changed in the new ledger. Replayed changes keep their old time."""
+        """Return the times of the new ledger's changes to each account or setting. Replays keep their old time."""
         times: dict[Affected, set[int]] = {}
         events = self._live.changes(f"@{self._since}" if self._since else "start", follow=False)
         changes = (event for event in events if event.by and is_admin_change(event))
@@ -319,8 +317,8 @@ class _Planner(LedgerComparison):
         elif self._is_mistake(name):
             yield item.with_verdict(PlanVerdict.OMITTED, _MISTAKE)
         elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
-            # If the unit has other decimals now, the ledger refuses this step, because later amounts would change
-            # meaning.
+            # Always replay the declaration of a custom unit. The ledger refuses it if the unit has other decimals now,
+            # which stops the replay before amounts are misread.
             yield item
         elif event.time < max(times, default=0):
             yield item.with_verdict(PlanVerdict.OMITTED, "It was changed again in the new ledger, and that stands")
@@ -382,8 +380,7 @@ class _Planner(LedgerComparison):
         self, legs: list[TransferFinding], whole: TransactionRecord | None, spent: set[str]
     ) -> Iterator[PlanItem]:
         if legs[0].record.debit_account == FILES and any(leg.fate is TransferFate.LOST for leg in legs):
-            # `raftpay pay` links its own bookkeeping records, but reads each separately, so only the lost records are
-            # resent.
+            # `raftpay pay` reads its linked bookkeeping records one by one, so only the lost ones need resending.
             legs = [leg for leg in legs if leg.fate is TransferFate.LOST]
         revised = legs if self._mistake_filter is None else self._mistake_filter.revise_all(legs)
         if all(leg.fate is TransferFate.AGAIN for leg in revised):
@@ -391,8 +388,7 @@ class _Planner(LedgerComparison):
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
         if all(leg.fate is TransferFate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
-            # A request that --include brought back looks like a late repeat by its sender, but needs no second
-            # decision.
+            # A request that was replayed with --include looks like a late resend too. Do not ask about it again.
             if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
                 self._choices.skip, ids
             ):
@@ -410,7 +406,7 @@ class _Planner(LedgerComparison):
         yield self._unless_doubtful(item, revised) if verdict is PlanVerdict.BRING else item.with_verdict(verdict, why)
 
     def _obstacle(self, legs: list[TransferFinding], revised: list[TransferFinding]) -> tuple[PlanVerdict, str]:
-        """Return the verdict and the reason if these transfers cannot come back even with --include, or else BRING."""
+        """Return the verdict and reason that keep these transfers out even with --include, or else (BRING, "")."""
         if any(leg.fate is TransferFate.UNDONE for leg in revised):
             return PlanVerdict.OMITTED, _MISTAKE
         if legs[0].fate is TransferFate.NOTHING:
@@ -432,8 +428,7 @@ class _Planner(LedgerComparison):
         why = next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), "")
         why = why or next(filter(None, map(self._replacement, ended)), "")
         if why:
-            # This may be the refund of a mistake or a second charge, so --include must name its exact id and not a
-            # prefix.
+            # Replaying this could refund a mistake or charge twice, so only an exact id in --include allows it.
             include = [id_ for id_ in item.ids if id_ in include and not id_.endswith("*")]
         else:
             why = next(filter(None, map(self.doubt, filter(self._can_be_doubtful, item.records))), "")
@@ -470,11 +465,9 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
 
 
 def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
-    """Group events into the units that are replayed together: chains, transactions, and changes with their audit
-    events.
+    """Group the events that are replayed together: a chain, a transaction, or a change and its audit event.
 
-    Expiries and the ledger's own accounts, whose ids contain a space, are skipped, because the new ledger creates them
-    itself.
+    Expiries and the ledger's own accounts (whose ids contain a space) are skipped: the new ledger creates them itself.
     """
     unit: list[Change] = []
     for event in (event for event in events if event.kind != "hold.expired" and " " not in event.account_id):
@@ -504,7 +497,7 @@ def _looked_up(lookup: Callable[[Sequence[str]], list[T]], ids: Sequence[str]) -
 def _is_in_force(event: Change, now: AccountRecord) -> bool:
     """Return whether the account already has the freeze or limit that this event describes.
 
-    This applies to the events with which a ledger summarizes its state when it switches to command version 4.
+    An upgrade to command version 4 emits such events for existing freezes and limits, and those need no replay.
     """
     return now.status == "frozen" if event.kind == "account.frozen" else now.overdraft_limit == event.overdraft_limit
 
@@ -530,9 +523,9 @@ def _as_made(then: TransferRecord, *, is_linked: bool) -> Transfer:
 
 
 def _without_hold(capture: Transfer) -> Transfer:
-    """Turn a capture into a plain transfer, because its hold has ended in the new ledger.
+    """Turn a capture into a plain transfer, for when its hold was posted or voided in the new ledger.
 
-    For an expired hold the nodes do this themselves, because a hold can expire after the plan was made.
+    If the hold has expired, the nodes convert the capture themselves, since a hold can expire after planning.
     """
     return replace(capture, flags=capture.flags & ~(POST | KEEP_REST), target_id="")
 

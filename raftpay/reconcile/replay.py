@@ -1,6 +1,6 @@
 """Summarizes a plan from planner.py, and sends it to the new ledger.
 
-ledger/rules/replays.py has the rules by which the nodes apply the steps.
+ledger/rules/replays.py has the rules by which the nodes apply the replayed requests.
 """
 
 from collections import defaultdict, deque
@@ -28,10 +28,10 @@ from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanVerdict
 from raftpay.reconcile.planner import CLOSINGS
 from raftpay.reconcile.report import FindingTotals
 
-# A request has at most this many events, unless one chain is longer, because nodes apply replays in plain Python.
+# One request replays at most this many events, or one longer chain. Nodes apply replays in Python, which is slow.
 _EVENTS_MAX: Final = 1000
 _BYTES_MAX: Final = 1 << 19
-# The plan is made again after each lost reply, up to this many times.
+# `replay_plan` makes at most this many plans. It needs a new one after a lost reply or a concurrent change.
 _PLANS_MAX: Final = 10
 _RESULTS: Final[dict[type, type[Result]]] = {
     CreateAccounts: CreateAccountResult,
@@ -49,7 +49,7 @@ class PlanSummary:
 
     # The totals of the items that can come back, keyed by kind.
     kinds: dict[str, FindingTotals] = field(default_factory=lambda: defaultdict(FindingTotals))
-    # The ids of all items that can come back. It is filled only on request.
+    # The ids of all items that can come back, if `summarize_plan` was called with `with_ids`.
     ids: list[str] = field(default_factory=list)
     left: list[PlanItem] = field(default_factory=list)
     omitted: list[PlanItem] = field(default_factory=list)
@@ -88,9 +88,9 @@ def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> Plan
 
 
 def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem]) -> PlanSummary:
-    """Summarize the items that `plan` was going to bring back, but that the later plan `rest` leaves out.
+    """Summarize the items that `plan` meant to replay, but that the later plan `rest` no longer replays.
 
-    That happens if the new ledger changes in between. `items` is read only in that case.
+    There are such items only if the new ledger changed in between. `items`, the items of `plan`, is read only then.
     """
     before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
     dropped = after - before
@@ -109,10 +109,10 @@ def _concludes(item: PlanItem) -> bool:
 def replay_plan(
     plan: Callable[[], Iterable[PlanItem]], new: LiveLedger, *, planned_at: int, keeps_going: bool
 ) -> list[PlanItem]:
-    """Send the items that can come back, and return those that the ledger would have refused.
+    """Send the plan's items to the new ledger, and return those that it refused. Their ids stay unused.
 
-    It stops at the first refusal unless `keeps_going` is set. `plan` makes a fresh plan from the current ledgers.
-    `planned_at` is a time that the new ledger has reached. Raises ClientError; it is always safe to call this again.
+    This stops at the first refusal unless `keeps_going` is set. `plan` makes a fresh plan from the current ledgers.
+    `planned_at` is the new ledger's time before planning. Raises ClientError; it is always safe to call this again.
     """
     for _ in range(_PLANS_MAX):
         sender = _Sender(new, planned_at, keeps_going=keeps_going)
@@ -161,7 +161,8 @@ class _Sender:
             firsts = accumulate((step.weight for step in steps), initial=0)
             place, number = next((place, results[first]) for place, first in enumerate(firsts) if results[first])
             reason = "" if number == STALE else _reason(steps[place], number)
-            # If another transfer has just taken the id, plan again: later steps must not post or reverse that transfer.
+            # Plan again if another replay ran meanwhile, or if a different transfer has just taken this id. Later items
+            # might otherwise post or reverse that other transfer.
             if number == STALE or reason.startswith("exists_with"):
                 self.is_stale = True
                 return False
@@ -171,8 +172,8 @@ class _Sender:
                 )
                 if not self._keeps_going:
                     return False
-            # The items after a refusal were not applied and must be resent, so batches stay small while refusals are
-            # frequent.
+            # The ledger applies nothing after a refused item, so queue the rest again. Shrink the batch too, so that
+            # frequent refusals do not cause much resending.
             waiting.extendleft(reversed(batch[place + 1 :]))
             size = 2 * (place + 1)
         return True

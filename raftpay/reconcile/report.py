@@ -102,9 +102,9 @@ class ReconcileSummary:
     # The pending transfers that are open only because their post or void was lost.
     open_holds: FindingTotals = field(default_factory=FindingTotals)
     missing_accounts: FindingTotals = field(default_factory=FindingTotals)
-    # The accounts that have another identity, status, overdraft limit or metadata than before.
+    # The accounts whose currency, code, reference, flags, status, overdraft limit or metadata differ from before.
     altered_accounts: FindingTotals = field(default_factory=FindingTotals)
-    # The ids that only the old ledger has refused. The caller adds them from `lost_refusals`.
+    # The ids that only the old ledger has refused. The caller of `reconcile` fills this in from `lost_refusals`.
     missing_refusals: FindingTotals = field(default_factory=FindingTotals)
 
     @property
@@ -172,30 +172,30 @@ def _unit_of(found: TransferFinding) -> tuple[str, object]:
 
 
 class _DecisionOrder:
-    """Moves a lost payment into the decisions file if it must follow an earlier payment that needs a decision.
+    """Keeps lost payments in their original order when an earlier one needs an operator's decision.
 
-    The other files are paid before the decisions. A payment may need the money of an earlier payment, or take money
-    that the earlier payment needs, and a refusal would use up an id.
+    The decisions file is paid last. So a later payment moves into it too if it may need the earlier payment's money, or
+    take money that the earlier payment needs. Out of order, one of the two could be refused, which uses up its id.
     """
 
     def __init__(self, old: Ledger) -> None:
         self._old = old
-        # For each account and side, the last decision that payments must follow, and whether all decisions so far have
-        # a command.
+        # For each account and side, the id of the undecided payment that later ones must wait for, and whether the
+        # report offers a command for that payment.
         self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
 
     def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
-        """Revise the findings for one transfer, or for all legs of a transaction, to keep their original order."""
+        """Mark a transfer, or all legs of a transaction, as needing a decision if an earlier decision affects it."""
         fate, records = legs[0].fate, [leg.record for leg in legs]
-        # Transfers withheld as mistakes are skipped: mistakes.py tracks what depends on them, and the operator can
-        # overrule it.
+        # Transfers that were withheld because of a mistake delay nothing here. mistakes.py tracks what depends on them,
+        # and lets the operator overrule that with --unaffected.
         if fate not in (TransferFate.LOST, TransferFate.DECIDE) or (
             legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
         ):
             return legs
         sides = [side for one in records for side in ((one.debit_account, "debit"), (one.credit_account, "credit"))]
-        # Conditions, balancing transfers and closing transfers depend on the exact balance, whatever the account's
-        # limits.
+        # Conditions, balancing transfers and closing transfers depend on an account's exact balance. So they wait for
+        # every earlier decision on that account, even if it has no limit.
         exact = [one.account_id for one in conditions]
         exact += [name for one in records if one.flags & _EXACT for name in (one.debit_account, one.credit_account)]
         earlier = [self._waits[key] for key in (*sides, *((name, "any") for name in exact)) if key in self._waits]
@@ -229,20 +229,18 @@ class ReportFiles:
     """
 
     def __init__(self, path: Path) -> None:
-        """Raise ConfigError if any of the files exists, because it may be from an earlier comparison, and
-        partly paid."""
+        """Raise ConfigError if any of the files exists. It may be from an earlier run, and partly paid."""
         # The decimals of the old ledger's custom units, which are filled in once that ledger has been read.
         self.units: dict[str, int] = {}
         self.payments = _OutputFile(path, PAYMENT_COLUMNS, self.units)
         self.accounts = _OutputFile(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
         self.decisions = _OutputFile(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
         self.rest = _OutputFile(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
-        # The accounts that appear in the JSON lines file. Their later payments go there too, to keep each account's
-        # order.
+        # The accounts that appear in the JSON lines file. Their later payments go there too, so as to stay in order.
         self._in_rest: set[str] = set()
-        # This many of the first decisions concern accounts. They come first, because payments may depend on them.
+        # The number of lines about accounts at the top of the decisions file. Payments may depend on them.
         self.of_accounts = 0
-        # The freezes and lowered limits to write last, each as a reason, a command and an account id.
+        # The lost freezes and lowered limits, as (reason, command, account id), kept for `add_restrictions`.
         self._restrictions: list[tuple[str, list[str], str]] = []
 
     def __enter__(self) -> Self:
@@ -279,8 +277,7 @@ class ReportFiles:
         self.of_accounts = self.decisions.count
 
     def add_suspect_account(self, found: AccountFinding, *, may_open: bool) -> None:
-        """Report an account after a point-in-time restore, where a changed limit or status may have been the
-        mistake."""
+        """Report an account that differs after a point-in-time restore. The difference may have been intended."""
         then = found.then
         if found.now is None and may_open:
             self._open(then)
@@ -337,7 +334,7 @@ class ReportFiles:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
 
     def add_restrictions(self) -> None:
-        """Write the freezes and lowered limits. Call this last, because they would make earlier payments fail."""
+        """Write the lost freezes and lowered limits. Call this last, so that they do not block the lost payments."""
         for restriction in self._restrictions:
             self._decide(*restriction)
 
@@ -350,9 +347,9 @@ class ReportFiles:
 
 
 class _OutputFile:
-    """Writes one report file, as CSV or, without columns, as plain lines. It has a temporary name until it is complete.
+    """Writes one report file, under a temporary name until it is complete. It is CSV if `columns` is not empty.
 
-    `options` gives the command-line options that `raftpay` needs to accept the file's currencies outside ISO 4217.
+    `options` lists the command-line options with which `raftpay` accepts the file's non-ISO currencies.
     """
 
     def __init__(self, path: Path, columns: Sequence[str], units: Units = NO_UNITS) -> None:

@@ -1,7 +1,8 @@
-"""Records the steps that a cluster takes by itself, such as a failover, and the maintenance pause that suspends them.
+"""Records the actions that a cluster takes by itself, such as a failover, and the maintenance pause that stops them.
 
-Both are stored as ledger settings, so a standby gets them through the log. Each step is also a permanent audit event.
-The settings keep the latest steps, which a node can show without a leader, and to callers who may not read the ledger.
+Each such automatic step becomes a permanent audit event. The latest steps and the pause are also kept in the ledger's
+settings, so a standby gets them through the log. A node can show those even without a leader, and even to a caller that
+has no right to read the ledger.
 """
 
 from typing import Final
@@ -42,7 +43,7 @@ def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
 
 
 def pause_of(replica: Replica) -> PauseInfo | None:
-    """Return the current maintenance pause, if any. It runs on the cluster's time, so one wrong clock cannot end it."""
+    """Return the maintenance pause in force, or None. Its end is judged by a majority's clocks, not by this node's."""
     value = replica.ledger.settings.get(_PAUSE_KEY)
     if not value:
         return None
@@ -60,5 +61,5 @@ def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> Au
 
 
 def time_of(replica: Replica) -> int:
-    """Return the cluster's time as this node last heard it, or the ledger's time if it has not heard any."""
+    """Return the time that a majority of the nodes' clocks agree on, or the ledger's time if that is unknown."""
     return replica.raft.cross_checks.clocks.agreed_ns or replica.ledger.time

@@ -1,8 +1,8 @@
 """Ledger epochs, and the log entries that change them. An epoch begins at bootstrap, and again with each recovery.
 
 The epoch is replicated state, but is kept outside the ledger, so that a restored ledger has the same digest as the one
-that was backed up. It says whether the ledger is open. A closed ledger answers queries, but ignores commands and its
-time stands still, so no hold expires before an operator has checked it.
+that was backed up. The epoch says whether the ledger is open. A closed ledger answers queries, but ignores commands.
+Its time stands still, so no hold expires before an operator has checked and opened a restored ledger.
 """
 
 from itertools import pairwise
@@ -17,7 +17,8 @@ from raftpay.ledger import Loss
 from raftpay.ledger.change_feed import LedgerPosition, Lineages
 from raftpay.storage.entry_types import REGULAR
 
-# These bytes take the place of a command's version, so that releases without epochs stop at such an entry.
+# The first byte of an entry that changes the epoch, and of one that a standby copied from its primary. In other entries
+# this byte is the command version, so a release without epochs sees an unknown version and stops.
 _EPOCH_CHANGE: Final = b"\xf0"
 _FOLLOWED: Final = b"\xf1"
 # An entry that a standby copies from its primary begins with its original log index, in this many bytes.
@@ -31,14 +32,14 @@ class Epoch(Struct, frozen=True, array_like=True):
     number: int = 1
     # Commands are carried out only while the ledger is open.
     is_open: bool = True
-    # The bootstrap id of the cluster since which no data was lost, or 0 if none ever was. What clients saw under
-    # another lineage may be missing here.
+    # An id by which clients notice a loss of data. It starts at 0, and becomes the new cluster's bootstrap id whenever
+    # a recovery may have lost payments.
     lineage: int = 0
     # The epoch that this ledger was restored from, or None if the ledger began empty.
     origin: "Epoch | None" = None
-    # The last log entry that was taken over from the origin.
+    # The index of the last log entry that was copied from the ledger that this one was restored from.
     index: int = 0
-    # Payments that the origin made after this time may be missing.
+    # The time up to which this ledger was restored. Later payments of the original ledger may be missing.
     time: int = 0
     # The bootstrap id of the cluster that this ledger was restored from.
     origin_id: int = 0
@@ -46,8 +47,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     successor: int = 0
     # True for a test copy, which never touches a backup target. Releases that do not know the field ignore it.
     is_copy: bool = False
-    # The events up to this position are the origin's (since command version 5). It is None if unknown or in a copy, and
-    # then the origin's cursors are not valid here.
+    # The position up to which this ledger has the same events as the one it was restored from (since command version
+    # 5). It is None if unknown, and in a test copy. Cursors from the original ledger are then not valid here.
     fork: LedgerPosition | None = None
     # True if the ledger was opened with command version 6 or later, so a loss at its beginning is tracked (losses.py).
     tracks_loss: bool = False
@@ -62,9 +63,9 @@ class Epoch(Struct, frozen=True, array_like=True):
         is_copy: bool = False,
         fork: LedgerPosition | None = None,
     ) -> "Epoch":
-        """Return the closed epoch of a ledger that is restored from this one, whose cluster has `bootstrap_id`.
+        """Return the epoch of a new ledger that is restored from this one. The new ledger starts closed.
 
-        A ledger that is restored from a test copy is a test copy too.
+        `bootstrap_id` identifies the original cluster. A ledger that is restored from a test copy is a test copy too.
         """
         return Epoch(
             self.number + 1,
@@ -84,9 +85,9 @@ class Epoch(Struct, frozen=True, array_like=True):
         return [self] if self.origin is None else [*self.origin.line, self]
 
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
-        """Return the lineages whose cursors are valid in this ledger, given its bootstrap id and first row."""
+        """Return the stretches of history between data losses (lineages) whose change cursors are still valid."""
         line = self.line
-        # Every new ledger has lineage 0, so use its bootstrap id to tell ledgers apart.
+        # Cursors name their lineage. All new ledgers have lineage 0, so name that one by its cluster's bootstrap id.
         known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else bootstrap_id):x}")
         for before, epoch in pairwise(line):
             name, fork = f"{epoch.lineage:x}", epoch.fork
@@ -107,7 +108,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         return own == theirs
 
     def lost_since(self, lineage: int) -> int | None:
-        """Return the time after which payments of an earlier lineage may be missing, or None if it is no ancestor."""
+        """Return the time after which payments made under `lineage` may be lost, or None if it is no ancestor."""
         epoch, times = self, list[int]()
         while epoch.lineage != lineage:
             if epoch.origin is None:
@@ -118,7 +119,7 @@ class Epoch(Struct, frozen=True, array_like=True):
 
 
 class EpochChange(Struct, frozen=True, array_like=True):
-    """A log entry that moves the ledger from epoch `before` to `after`, and carries out `command` with that.
+    """A log entry that changes the epoch from `before` to `after`, and also carries out `command`.
 
     The entry has no effect unless the epoch is still `before`.
     """
@@ -162,7 +163,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
         return epoch, payload if epoch.is_open else None
     try:
         change = _decoder.decode(memoryview(payload)[1:])
-    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
+    except (ValueError, RecursionError) as error:
         raise CorruptionError(
             f"a log entry that changes the epoch cannot be decoded ({error}); the node stops rather than skip it. "
             "Rebuild it from a healthy node"
@@ -171,7 +172,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
 
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:
-    """Advance a standby's epoch by one entry of the primary's log, which has the same effect as it had there."""
+    """Apply entry `index` of the primary's log to a standby's epoch. Return the new epoch, and any command to run."""
     if epoch.is_open or epoch.successor or epoch.origin is None or index != epoch.index + 1:
         return epoch, None
     origin, command = advance(epoch.origin, payload[1:]) if payload[:1] == REGULAR else (epoch.origin, None)

@@ -26,11 +26,11 @@ from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
 
-# After such a failure, a restarted node waits this long before it applies entries, so that its status can be read.
+# A node that stopped at a failing entry applies nothing for this long after a restart, so that its status can be read.
 PAUSE_S: Final = 30.0
 _NAME: Final = "failed-entry"
 _LOGGED_MAX: Final = 20
-# Programs read an event's kind from JSON, so these kinds keep the names that their classes had in earlier releases.
+# These classes were renamed. JSON output keeps their old names as an event's kind, because programs rely on them.
 _RELEASED_KINDS: Final[dict[type, str]] = {AuditEvent: "Act", ReplaySteps: "Replay"}
 
 
@@ -69,7 +69,7 @@ def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
         try:
             command = command_in(entry.payload[1:]) if entry.payload[:1] == REGULAR else b""
             requests = msgspec.msgpack.decode(command[1:], type=Command).requests if command else []
-        except (ValueError, RecursionError):  # ValueError covers msgspec's errors and UnicodeDecodeError.
+        except (ValueError, RecursionError):
             yield LoggedEvent(entry.index, "", "unreadable")
         else:
             yield from (event for request in requests for event in _events_of(entry.index, request))

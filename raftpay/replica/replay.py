@@ -2,9 +2,9 @@
 
 Nothing on disk is changed. If the node is running, the replay sees what is on disk at that moment.
 
-A disk does not show which of the journal's last entries are committed, so all of them are replayed. Rows that are
-compared with sealed history come from earlier entries, with one exception: a node that was stopped while it fetched
-sealed history from a peer, and has enough uncommitted entries of its own to complete a segment.
+The disk does not show which of the journal's last entries are committed, so all of them are replayed. That normally
+does not disturb the comparison with sealed history, whose rows come from earlier entries. It can in one case: the node
+was stopped while it fetched sealed history from a peer, and its own uncommitted entries complete a segment.
 """
 
 from array import array
@@ -53,9 +53,9 @@ class ReplayResult:
     last_term: int = 0
     # For each history segment that the replay completed, the index of the entry that completed it.
     made_at: dict[int, int] = field(default_factory=dict)
-    # How many segment boundaries were compared with sealed history.
+    # The number of sealed segments whose closing balances were compared with the replayed ledger.
     compared: int = 0
-    # The term of the entry at `common_index` and the state digest after it, or None if it was not replayed.
+    # The term of the entry at which nodes are compared, and the ledger's digest after it. None if it was not replayed.
     common: tuple[int, str] | None = None
 
     @property
@@ -63,16 +63,16 @@ class ReplayResult:
         return max(self.snapshot_index, self.first_index + len(self.terms) - 1)
 
     def unsealed(self, sealed: int) -> Iterator[SegmentColumns]:
-        """Yield the ledger's segments after the first `sealed` ones, ending with the incomplete segment."""
+        """Yield the segments that are not sealed yet, including the incomplete one. `sealed` counts the sealed ones."""
         if self.ledger is not None:
             for segment in (*self.ledger.segments(), self.ledger.open_segment()):
                 if segment.number >= sealed:
                     yield segment_of(segment.rows())
 
     def beside(self, manifest: Manifest, closing: Sequence[Ints]) -> Iterator[str]:
-        """Yield each difference between a sealed segment and the replayed ledger.
+        """Yield a sentence for each difference between a sealed segment and the replayed ledger.
 
-        `closing` holds the balances that the sealed rows add up to.
+        `closing` has the account balances at the end of the segment, as computed from the sealed rows.
         """
         if self.ledger is None:
             return
@@ -100,7 +100,7 @@ class ReplayResult:
             )
 
     def _origin(self, number: int) -> str:
-        """Describe whether the ledger's state at the end of a segment came from the journal or the snapshot."""
+        """Name the source of the replayed segment `number`, the journal or the snapshot, for use in a message."""
         if number in self.made_at:
             return f"the journal up to entry {self.made_at[number]}"
         return f"the snapshot of entry {self.snapshot_index}"
@@ -142,7 +142,7 @@ def _apply_all(replica: Replica, made: ReplayResult, last_index: int | None, com
     made.snapshot_index = 0 if snapshots.newest is None else snapshots.newest.index
     made.committed_index = max(made.snapshot_index, journal.committed_index)
     last_index = journal.last_index if last_index is None else min(last_index, journal.last_index)
-    # The snapshot may reach beyond the requested last entry.
+    # If the journal was compacted past `last_index`, use the term of the last entry that was compacted away.
     made.last_term = journal.term_at(max(last_index, journal.first_index - 1))
     for entry in entries_between(journal, journal.first_index, last_index):
         _take(entry, replica, made, common_index)
@@ -168,7 +168,7 @@ def last_entry(path: Path, cluster_id: str) -> tuple[int, int]:
 
 
 def _different_files(archive: Archive, snapshots: SnapshotStore) -> Iterator[str]:
-    """Yield the differences between the history files that each snapshot lists and those sealed on this disk."""
+    """Yield a sentence for each history file that a snapshot lists but that is not sealed here, or the reverse."""
     for info in (snapshots.newest, snapshots.previous):
         if info is None:
             continue
@@ -189,7 +189,7 @@ def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:
 
 
 def _take(entry: Entry, replica: Replica, made: ReplayResult, common_index: int) -> None:
-    """Record an entry in the result, and apply it unless the snapshot includes it."""
+    """Record an entry's term and hash in `made`, and apply the entry unless the snapshot already includes it."""
     made.terms.append(entry.term)
     made.prints.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))
     if entry.index <= made.snapshot_index:

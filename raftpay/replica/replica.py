@@ -49,7 +49,7 @@ class JobRunner:
         self.count = 0
 
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
-        """Run the job in the thread, store any error in it, and call `then` on the event loop."""
+        """Run the job in the thread, set `job.error` if it fails, and then call `then` on the event loop."""
 
         def done(error: StorageError | None) -> None:
             job.error = error
@@ -63,7 +63,7 @@ class JobRunner:
         await asyncio.to_thread(self._runner.stop)
 
 
-# A leader hands over if a corrupt index forces it to scan more than this many segments.
+# A read that meets a damaged index scans history instead. If it must scan more segments than this, a leader hands over.
 _SCANNED_SEGMENTS_MAX: Final = 4
 
 logger = logging.getLogger("raftpay.node")
@@ -71,12 +71,12 @@ logger = logging.getLogger("raftpay.node")
 
 @dataclass(frozen=True, slots=True)
 class ReplicaOptions:
-    """Configures a replica. The journal's `cluster_id` applies to all files."""
+    """The settings of a replica. `journal.cluster_id` is the cluster id for all its files, not only for the journal."""
 
     journal: JournalOptions
     snapshots: SnapshotOptions = field(default_factory=SnapshotOptions)
     scrub: ScrubConfig = field(default_factory=ScrubConfig)
-    # The sizes of the parts of history. They must be the same on all nodes, and must never change.
+    # The sizes of history's blocks and segments. They must be the same on all nodes, and must never change.
     sizes: WindowSizes = field(default_factory=WindowSizes)
     history: HistoryConfig = field(default_factory=HistoryConfig)
 
@@ -96,7 +96,10 @@ class ReplicaParts:
 
 
 class Replica:
-    """Owns the ledger and the open files of one data directory. The five attributes below exist only after `join`."""
+    """Owns the ledger and the open files of one data directory.
+
+    `raft`, `background`, `scrubber`, `sealer` and `jobs` exist only after `join` has been called.
+    """
 
     raft: RaftNode
     background: BackgroundWorker
@@ -114,7 +117,8 @@ class Replica:
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)
-            # Open this before the restore, which may empty the journal: a lost hard state would then go unnoticed.
+            # Open the term and vote first. Their loss shows only while the journal has entries, and loading the
+            # snapshot below may empty the journal.
             self.hard_state = parts.hard_state(disk, cluster_id)
             self.snapshots = parts.snapshots(disk, cluster_id)
             self.archive = self._open_archive()
@@ -125,7 +129,7 @@ class Replica:
             self._opened = opened.pop_all()
 
     def _open_archive(self) -> Archive:
-        """Open the archive, which rebuilds missing derived files. If the disk is full, keep those in memory."""
+        """Open the sealed history. Missing index and lookup files are rebuilt, in memory if the disk is full."""
         cluster_id, cache_bytes = self._options.journal.cluster_id, self._options.history.cache_bytes_max
         try:
             return self._parts.archive(self.disk, cluster_id, cache_bytes=cache_bytes)
@@ -158,9 +162,9 @@ class Replica:
     def join(self, options: RaftOptions, parts: RaftParts) -> None:
         """Create the Raft node and the background workers. Call this on the event loop, before `start`."""
         loop = asyncio.get_running_loop()
-        # Preallocate the snapshot buffers now, or the first snapshot would block the event loop.
+        # Take and discard a snapshot to allocate its buffers now. Later, that allocation would block the event loop.
         self.machine.snapshot().release()
-        # Use the archive's disk, so that the scrubber also finds files that exist only in memory.
+        # On a full disk, `archive.disk` keeps some files in memory. Use it, so that the scrubber finds those too.
         self.background = BackgroundWorker(
             self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max, self._call_guarded
         )
@@ -172,7 +176,7 @@ class Replica:
             parts=parts,
             snapshots=SnapshotParts(self.snapshots, self.machine, self.background, self._options.snapshots),
         )
-        # Register this callback first, because the next start must know why this node stopped.
+        # Be the first to hear of a failure, so that its cause is saved for the next start before the node shuts down.
         raft.failure.add_done_callback(self._failed)
         parts_scrubbed = ScrubParts(self.journal, raft, self.archive, self.background)
         self.scrubber = self._parts.scrubber(self._options.scrub, parts_scrubbed, parts.clock_ns)
@@ -189,7 +193,7 @@ class Replica:
     def _call_guarded(self, done: StepsDone, error: StorageError | None) -> None:
         self.raft.call_guarded(done, error)
 
-    # ---- for the state machine (see `MachineHost`)
+    # ---- methods that the state machine calls (see `MachineHost`)
 
     def try_pause_for_sealing(self) -> bool:
         return self.sealer.try_pause(self.raft.pause_applying)
@@ -218,7 +222,7 @@ class Replica:
 
     @property
     def failed_entry(self) -> FailedEntry | None:
-        """Return the entry that stopped an earlier run of this node, until this run has applied it."""
+        """The entry whose failure stopped an earlier run of this node. None once this run has applied that entry."""
         found = self._failed_entry
         return found if found is not None and self.raft.applied_index < found.index else None
 

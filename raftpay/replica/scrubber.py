@@ -82,13 +82,13 @@ class PendingRepair:
 
 
 class ScrubItem(Protocol):
-    """A file that the scrubber can verify and repair. `is_current` is false once it was removed or replaced."""
+    """A file that the scrubber can verify and repair. `is_current` is false once the file was removed or replaced."""
 
     @property
     def name(self) -> str: ...
 
     def read(self, open_file: OpenFile) -> Steps:
-        """Return steps that read the file. They raise CorruptionError if it is corrupt, StorageError if missing."""
+        """Return an iterator that reads the file. It raises CorruptionError if corrupt, StorageError if missing."""
 
     def is_current(self) -> bool: ...
 
@@ -97,7 +97,7 @@ class ScrubItem(Protocol):
 
 
 def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[ScrubItem]:
-    """Yield all files to scrub, with history limited to `segments`. Derived files come after their sources."""
+    """Yield all files to scrub. `segments` limits the history files. A file comes before those derived from it."""
     archive, store = parts.archive, parts.snapshots.store
     segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
     snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
@@ -116,7 +116,10 @@ def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
 
 @dataclass(slots=True)
 class JournalItem:
-    """Scrubs one journal segment up to its last fsynced entry. `reading` and `damage` are from the latest read."""
+    """Scrubs one journal segment up to its last fsynced entry.
+
+    `reading` is what the latest read expected to find in the file, and `damage` is what it found to be wrong.
+    """
 
     parts: ScrubParts
     number: int
@@ -144,13 +147,14 @@ class JournalItem:
         journal, damage, reading = self.parts.journal, self.damage, self.reading
         assert reading is not None
         if not damage:
-            return self._give_up(reading, str(error))  # The file is missing.
+            # An error without recorded damage means that the file is missing.
+            return self._give_up(reading, str(error))
         if damage.has_bad_header and damage.entries[:1] != [reading.header.first_index]:
             journal.rewrite_header(self.number)
         for run in _runs(damage.entries):
             payloads = [payload for index in run if (payload := await self._payload(index, reading)) is not None]
             if not self._is_as_read(run, reading):
-                return None  # The segment was truncated or compacted meanwhile, and is read again.
+                return None  # The segment was truncated or compacted meanwhile. The caller will read it again.
             if len(payloads) < len(run):
                 return self._give_up(reading, "no peer has an intact copy")
             journal.rewrite(run[0], payloads)
@@ -187,7 +191,7 @@ class JournalItem:
             but.append(peer)
 
     def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
-        """Return whether these entries are still in this segment, unchanged since it was read."""
+        """Return whether the journal still has the entries in `run`, with the same terms as when they were scrubbed."""
         journal, first = self.parts.journal, reading.header.first_index
         return (
             self.is_current()
@@ -196,7 +200,10 @@ class JournalItem:
         )
 
     def _give_up(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
-        """Have the log compacted past an unrepairable segment. Raises CorruptionError if the active one is missing."""
+        """Get rid of a segment that cannot be repaired, by having the log compacted past it.
+
+        Raises CorruptionError if the segment is missing and is the one that the node is writing to.
+        """
         journal = self.parts.journal
         if not self.is_current():
             return None
@@ -261,7 +268,7 @@ class SealedItem:
     async def repair(self, error: StorageError) -> PendingRepair | None:
         archive, disk, copy, but = self.parts.archive, self.parts.disk, temporary_name(self.name), list[str]()
         while True:
-            # Another release may encode the same rows differently, but not in many times the bytes.
+            # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
             size_max = 4 * self.file.size_bytes + (1 << 20)
             peer = await self.parts.fetch(self.name, size_max, partial(write_chunk, disk, copy), but=but)
             if peer is None:
@@ -275,14 +282,14 @@ class SealedItem:
                 raise problem
             but.append(peer)
         if not self.is_current():
-            # The new copy has different bytes, so a new snapshot must list it for followers.
+            # The peer's copy has a different digest than the one in our snapshot, so take a new snapshot for followers.
             self.parts.snapshots.is_wanted = True
         return None
 
 
 @dataclass(frozen=True, slots=True)
 class DerivedItem:
-    """Scrubs a file that can be rebuilt from history: a lookup file, a list, a catalog or an index run."""
+    """Scrubs a file that only speeds up reads, such as an index. It is repaired by rebuilding it from history."""
 
     parts: ScrubParts
     name: str
@@ -387,7 +394,7 @@ class Scrubber:
         if not item.is_current() or await self._read(item) is None:
             self._note_intact(item)
             return
-        # Read the file again, because it may have been compacted or truncated during the first read.
+        # The first read failed, but perhaps only because the file was compacted or truncated meanwhile. Read it again.
         error = await self._read(item) if item.is_current() else None
         if error is None or not item.is_current():
             self._note_intact(item)
@@ -419,7 +426,7 @@ class Scrubber:
             self._note_repaired(name)
 
     def note_repaired_in_use(self, name: str) -> None:
-        """Count a damaged file that a query or a command found and had rebuilt before the scrubber got to it."""
+        """Count a damaged file that was found and rebuilt during a query or a command, rather than by the scrubber."""
         self.report.found += 1
         self.report.repaired += 1
         log_line(logger, logging.WARNING, "found damaged during a query, and rebuilt", file=name)

@@ -1,7 +1,8 @@
 """Seals complete segments of a replica's ledger: writes them to the archive in the background, then frees their memory.
 
-No answer depends on when that happens. If the disk is full, the ledger keeps the rows until there is space. If rows
-arrive faster than they are sealed, a leader slows down writes, so that its memory does not run out.
+The ledger gives the same answers whether or not a segment is sealed yet. If the disk is full, the ledger keeps the rows
+until there is space. If rows arrive faster than they are sealed, a leader slows down writes, so that its memory does
+not run out.
 """
 
 import logging
@@ -22,9 +23,10 @@ _RETRY_S: Final = 5.0
 # With more unsealed segments than this, writes are throttled by a delay that grows with each further segment.
 _UNSEALED_MAX: Final = 1.4
 _DISTANCE_S_PER_SEGMENT: Final = 0.25
-# The delay is capped, so that payments continue even if sealing hangs. A steady 27,000 a second is never slowed.
+# The longest delay between two blocks of 4,096 rows. So about 27,000 rows a second pass even if sealing hangs.
 _DISTANCE_S_MAX: Final = 0.15
-# Applying pauses above this much unsealed metadata, which is more than a leader lets pile up (server/write_queue.py).
+# A node stops applying entries while its unsealed rows have more metadata than this. A leader limits writes before it
+# gets that far (server/write_queue.py).
 _METADATA_BYTES_MAX: Final = 116 << 20
 
 
@@ -49,7 +51,7 @@ class Sealer:
         # Each of these is called with the number of seconds for which writes should pause, so that sealing catches up.
         self.on_behind: list[Callable[[float], None]] = []
         self._resume: Callable[[], None] | None = None
-        # How many segments were unsealed at the last check, and the time at which writes could continue.
+        # The number of unsealed segments at the last check, and the time at which the last delay of writes ends.
         self._unsealed = self._block_s = 0.0
 
     def look(self) -> None:
@@ -66,10 +68,10 @@ class Sealer:
         self._background.run(self._steps(segment), lambda error: self._done(segment, outcome, error))
 
     def try_pause(self, pause: Callable[[], Callable[[], None]]) -> bool:
-        """Pause applying until the current segment is sealed, if memory is short. Return whether it paused.
+        """If unsealed rows take too much memory, pause applying entries until the current segment is sealed.
 
-        This happens on a node that seals more slowly than its leader, or is catching up. `pause` must return the
-        function that resumes applying.
+        Returns whether it paused. A node needs this if it seals more slowly than its leader, or is catching up. `pause`
+        must return the function that resumes applying.
         """
         if self._is_busy and self._ledger.unsealed_metadata_bytes > _METADATA_BYTES_MAX:
             self._resume = pause()
@@ -108,7 +110,7 @@ class Sealer:
             raise error
         rows = segment.last - segment.first
         log_line(logger, logging.INFO, outcome, segment=segment.number, first_row=segment.first, rows=rows)
-        # An installed snapshot may have moved the ledger past this segment meanwhile.
+        # Free the segment's rows, unless a snapshot from the leader has replaced them meanwhile.
         if any(known.number == segment.number for known in self._ledger.segments()):
             self._ledger.drop_before(segment.number + 1)
             self._on_dropped()

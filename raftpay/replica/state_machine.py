@@ -32,11 +32,12 @@ if TYPE_CHECKING:
 
 _DONE: Final = object()
 _SECOND: Final = 10**9
-# This many digest samples are kept, at most one per second, which covers a long block of the backed-up log.
+# How many digests are kept in `samples`, at most one per second. The backup stores them with the log entries that it
+# uploads, so they must reach back over even a long block of entries.
 _SAMPLES_MAX: Final = 3600
 _FIRST_EPOCH: Final = Epoch()
-# A snapshot begins with this mark, the length of the epoch record, and that record. A ledger snapshot never begins like
-# this. For the first epoch, all three are left out.
+# A replica's snapshot begins with this mark, the length of the encoded epoch, and that epoch. The ledger's snapshot
+# follows, and never begins with these bytes. In the first epoch, only the ledger's snapshot is written.
 _EPOCH_MARK: Final = b"\xff\xff\xff\xff"
 
 
@@ -74,13 +75,16 @@ class MachineHost(Protocol):
         """Pause applying if unsealed rows take too much memory, and return whether it paused."""
 
     def run_disk_job(self, job: DiskJob) -> None:
-        """Run a disk read that the next entry needs in the background, and pause applying until it is done."""
+        """Run `job`, a disk read that the next entry needs, in the background. Pause applying until it is done."""
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
-        """Compare a digest of part of the ledger after entry `index` with the peers'. `turns` digests cover it all."""
+        """Report a digest of one part of the ledger after entry `index`, to be compared with the other nodes'.
+
+        `turns` is the number of consecutive digests that together cover the whole ledger.
+        """
 
     def note_snapshot_loaded(self) -> None:
-        """React to a loaded snapshot, which has replaced the state."""
+        """Tell the node that a snapshot has just replaced the ledger's state."""
 
 
 class LedgerStateMachine:
@@ -93,12 +97,13 @@ class LedgerStateMachine:
 
     def __init__(self, ledger: Ledger, archive: Archive | None = None) -> None:
         self._ledger, self._archive = ledger, archive
-        # While the epoch is closed, commands are not carried out.
+        # The ledger's current epoch. Commands are ignored while `epoch.is_open` is false.
         self.epoch = _FIRST_EPOCH
         # Each of these is called after every command.
         self.on_applied: list[Callable[[], None]] = []
         self._host: MachineHost | None = None
-        # The latest digests, each with its entry's index. On a standby, that is the index in the primary's log.
+        # The latest digests as (log index, digest), by which a standby checks itself against its primary. A standby
+        # records the index that the entry has in the primary's log.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
         # The entry that is being prepared: its index, its command, and the remaining work.
         self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
@@ -120,9 +125,9 @@ class LedgerStateMachine:
         return 0 if origin is None else synchronous_term(self._ledger.settings, origin.number)
 
     def prepare(self, index: int, payload: bytes) -> bool:
-        """Do part of the disk reads that the next entry needs. Return True once it can be applied in one go.
+        """Do the next piece of the disk reads that an entry needs. Return True once `apply` can run without reading.
 
-        Raises like `apply`.
+        Raises the same errors as `apply`.
         """
         if self._next is None or self._next[0] != index:
             if self._host is not None and self._host.try_pause_for_sealing():
@@ -151,7 +156,7 @@ class LedgerStateMachine:
         command = prepared[1] if prepared is not None and prepared[0] == index else self._decode(index, carried_out)
         second = self._ledger.time // _SECOND
         results = self._ledger.apply(command, version=carried_out[0])
-        # A digest follows the first command in each second of ledger time, and so the same entries on all nodes.
+        # Take a digest after the first command in each second of ledger time. All nodes thus pick the same entries.
         if self._host is not None and self._ledger.time // _SECOND > second:
             sample, epoch = self._ledger.sample(), self.epoch
             self.samples.append((index if epoch.is_open or epoch.successor else epoch.index, sample))
@@ -169,7 +174,7 @@ class LedgerStateMachine:
             )
         try:
             return read_command(payload)
-        except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
+        except (ValueError, RecursionError) as error:
             raise CorruptionError(
                 f"log entry {index}: the command of version {payload[0]} ({len(payload)} bytes) cannot be decoded "
                 f"({error}); the node stops rather than skip it. Refill it from its peers with `raftpay node rebuild`"
@@ -191,13 +196,14 @@ class LedgerStateMachine:
         FormatVersionError or CorruptionError.
         """
         if self._archive is not None:
-            self._archive.store.rest()  # Free the reader's memory, since all fetched files are read.
+            # The files fetched from peers have all been read, so free the Parquet reader's memory.
+            self._archive.store.rest()
         try:
             epoch, ledger = _split(chunks)
             become = self._ledger.load(ledger)
         except LedgerSnapshotVersionError as error:
             raise FormatVersionError(f"snapshot: {error}. Run the release that wrote it on this node") from error
-        except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
+        except (ValueError, RecursionError) as error:
             raise CorruptionError(f"snapshot: {error}. It is not used; use an older one or a peer's") from error
 
         def begin() -> object:

@@ -62,12 +62,12 @@ class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransact
 
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
 _conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
-# This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). They are
-# predictable, so a limited caller could block somebody else's payment file by using one first.
+# This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
+# some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
-# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). Each id contains an account,
-# and only that account's owner may use it. The owner may also record the message in the register of `raftpay pay`, with
-# transfers that move no money.
+# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). The first group is an account
+# id, and only that account's owner may use the transfer id. The owner may also use it for a zero transfer between the
+# internal accounts in which `raftpay pay` records its files.
 _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 _REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
@@ -75,13 +75,13 @@ _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _LINKED: Final = int(TransferFlag.LINKED)
 _USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
 _IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
-# A transfer with one of these flags can be undone at no cost, so a caller could use it to probe a balance.
+# A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
 _TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
 
 _R: Final = CreateTransferResult
-# These tables replace results that would reveal something about another caller's transfer. Each replaces one refusal by
-# another, and in both cases the event can never take effect as sent. From command version 4 on, the ledger makes these
-# replacements itself.
+# These two tables replace a refusal that would reveal details of another caller's transfer with a vaguer refusal.
+# Either result tells the client that the event can never take effect as sent. From command version 4 on, the ledger
+# makes these replacements itself.
 _OF_FOREIGN_ID: Final[dict[int, int]] = dict.fromkeys(
     (_R.EXISTS_WITH_DIFFERENT_FLAGS, _R.EXISTS_WITH_DIFFERENT_TARGET_ID, _R.EXISTS_WITH_DIFFERENT_TIMEOUT),
     _R.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT,
@@ -101,7 +101,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
     assert not isinstance(batch, CreateAccounts)
     if isinstance(batch, CreateTransfers):
         return batch.events
-    # All legs of a conditional transaction count as linked, because a failed condition also undoes the last leg.
+    # Mark every leg of a conditional transaction as LINKED, because a failed condition undoes even the last leg.
     return [
         replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
         for event in batch.events
@@ -111,7 +111,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
     """Return (transaction id, id of the reversed transaction) for each conditional reversal in the request."""
-    # A reversal counts as LEGS_MAX events, so a smaller request cannot contain one.
+    # A reversal has the weight of LEGS_MAX events, so a request with fewer events contains no reversal.
     if request.event_count < LEGS_MAX or not request.is_transactions:
         return []
     events = _batch_of(request.encoded).events
@@ -119,9 +119,9 @@ def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
 
 
 def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
-    """Yield the accounts that a limited caller must own to send these transfers.
+    """Yield the accounts that a caller limited to an account prefix must own to send these transfers.
 
-    A post, void or reversal uses the accounts of its target, which ledger/rules/permissions.py checks.
+    The accounts of a post, void or reversal come from its target, and are checked in ledger/rules/permissions.py.
     """
     for event in events:
         if message := _OF_MESSAGE.fullmatch(event.id):
@@ -135,8 +135,8 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
                 continue
         if not event.flags & _TARGETED:
             yield event.debit_account
-        # The caller must own the credit account too. A balancing transfer reveals that account's balance, and the
-        # result of an import reveals when it was opened.
+        # With these flags the caller must also own the credit account. Otherwise it could close another's account, or
+        # learn its balance (from a balancing transfer) or its opening time (from an import).
         if event.flags & _USES_CREDIT:
             yield event.credit_account
 
@@ -154,7 +154,7 @@ def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
 
 
 def filter_own_accounts(reply: object, prefix: str) -> object:
-    """Remove from a page of accounts the ledger's internal accounts, even if their ids start with the prefix."""
+    """Drop the ledger's internal accounts from a page of accounts. Their ids can start with the caller's prefix too."""
     if not isinstance(reply, Page):
         return reply
     items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_in_prefix(one.id, prefix)]
@@ -169,7 +169,7 @@ def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
 
 def scope_violation(
     operation: Operation[Any, Any], uses: AccountsUsed, request: Any, prefix: str
-) -> str:  # Any: each operation has its own request type.
+) -> str:  # `request` is Any because each operation has its own request type.
     """Return why a caller limited to `prefix` may not send this request, or "" if it may."""
     if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
         return "query_transfers concerns all accounts, unless it searches by reference or metadata"
@@ -220,7 +220,7 @@ class TransferVisibility:
 
     def __init__(self, prefix: str, events: Sequence[Transfer], known: Mapping[str, TransferRecord]) -> None:
         self._prefix, self._events, self._known = prefix, events, known
-        # Events whose id already exists are not checked: they change nothing, and a retry must get its result.
+        # Only new events are checked. An event whose id exists is a retry: it changes nothing, and must get its result.
         self._new = [event for event in events if event.id not in known]
 
     def targets(self) -> list[tuple[Transfer, TransferRecord]]:
@@ -236,10 +236,10 @@ class TransferVisibility:
         ]
 
     def credited_in_trial(self) -> list[str]:
-        """Return other callers' accounts that get a credit which can still be undone: by a hold or in a chain."""
+        """Return the other callers' accounts that this request credits reversibly, by a hold or a linked transfer."""
         trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
         credited = [event.credit_account for event in trials]
-        # A reversal credits the account that the original transfer debited.
+        # Add the accounts that linked reversals would credit: those that the original transfers debited.
         credited += [
             target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
         ]
@@ -247,9 +247,10 @@ class TransferVisibility:
 
     @staticmethod
     def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
-        """Return why the accounts from `credited_in_trial` may not be credited that way, or "" if they may.
+        """Return an error message if one of these accounts must not get a reversible credit, else "".
 
-        If an account's credits must not exceed its debits, trial payments would reveal its balance at no cost.
+        That applies to an account whose credits must not exceed its debits. A caller could find out its balance for
+        free, by trying credits and undoing them.
         """
         for account in accounts:
             if account is not None and account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
@@ -257,7 +258,7 @@ class TransferVisibility:
         return ""
 
     def shown(self, results: bytes) -> bytes:
-        """Return the result codes with those replaced that would reveal something about other callers' accounts."""
+        """Return the result codes, replacing each code that would reveal something about another caller's account."""
         if not any(results):
             return results
         return bytes(self._shown(event, result) for event, result in zip(self._events, results, strict=True))

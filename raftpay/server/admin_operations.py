@@ -76,14 +76,14 @@ class AdminOperations:
     def _is_audited(self, call: Call) -> bool:
         """Return whether this call is recorded as an audit event.
 
-        Nodes of an older release could not apply the event. A closed ledger accepts no events, but its cluster must
-        still be able to change members.
+        It is not if the caller has no name, if a member is too old for audit events, or if the ledger is closed. The
+        call is then handled without one, so that even a closed ledger's cluster can change its members.
         """
         return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
     def _submit(self, call: Call, description: str, change: Operate | Access | None) -> None:
         act = AuditEvent(call.caller.name, description, change)
-        # Full disks must not keep an admin from revoking a token, or from adding members with larger disks.
+        # Changes of access and members are urgent, so that an admin can make them even when the disks are full.
         request = replace(
             check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
         )
@@ -104,7 +104,7 @@ class AdminOperations:
             self.act(call, params)
 
     def act(self, call: Call, request: ActionRequest) -> None:
-        """Implement set_unit, close_period and set_day_offset, and `operate` where it needs no audit event."""
+        """Handle set_unit, close_period, set_day_offset, and those `operate` requests that need no audit event."""
         self._group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ class AdminOperations:
     def add_access(self, call: Call, request: ExpiringAccess) -> None:
         role, accounts = request.role.value, request.accounts
         if request.name == call.caller.name:
-            # An entry in the access list would also restrict the caller's own certificate, which has the same name.
+            # Refuse, because an entry under the caller's own name would also restrict the caller's certificate.
             call.refuse(
                 FORBIDDEN, f"{request.name} is your own name: it would be limited to this role permanently. Use another"
             )
@@ -266,7 +266,7 @@ class AdminOperations:
             self._changes.add(task)
             task.add_done_callback(self._changes.discard)
 
-        # A leader that is asked to remove itself only hands over. The next leader writes the audit event.
+        # Skip the audit event if this leader is to be removed. It only hands over, and the next leader does the rest.
         if self._is_audited(call) and description != f"remove_member {self._raft.options.name}":
             self._submit(_AuditedCall(call, begin), description, None)
         else:
@@ -298,7 +298,7 @@ class _AuditedCall(CallProxy):
         self._begin()
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        # The audit event may have been committed, but the action has not started, so the client can safely retry.
+        # Report UNKNOWN as UNAVAILABLE. Only the audit event is in doubt: the action has not started, so retry is safe.
         super().refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)
 
 

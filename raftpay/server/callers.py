@@ -33,7 +33,7 @@ class Caller:
 
     # The name appears in error messages and audit events.
     name: str
-    operations: frozenset[Operation[Any, Any]]  # Any: each operation has its own request and reply types.
+    operations: frozenset[Operation[Any, Any]]  # The types are Any because each operation has its own.
     # The caller is limited to accounts whose ids start with this prefix (account_scope.py). "" means all accounts.
     accounts: str = ""
 
@@ -83,24 +83,24 @@ def _caller_of_entry(entry: Access) -> Caller:
 
 
 def may_force(caller: Caller, access: Mapping[str, Access]) -> bool:
-    """Return whether the caller may send FORCED transfers, which takes a grant or a certificate with all roles.
+    """Return whether the caller may send FORCED transfers. That needs the right "force", or a certificate of all roles.
 
-    The holder of such a certificate could lift any limit or freeze anyway.
+    A caller with all roles could get the same effect anyway, by lifting the limit or the freeze.
     """
     entry = access.get(caller.name)
     return caller.operations == LOCAL.operations if entry is None else "force" in entry.extra
 
 
 def may_backdate(caller: Caller, access: Mapping[str, Access]) -> bool:
-    """Return whether the caller may send value dates and imports. Every payer may, unless its grant forbids it."""
+    """Return whether the caller may send value dates and imports, which the access list can forbid."""
     entry = access.get(caller.name)
     return entry is None or "backdate" not in entry.withheld
 
 
 def may_relay(caller: Caller, access: Mapping[str, Access]) -> bool:
-    """Return whether the caller may store a relay's positions.
+    """Return whether the caller may store how far a relay (which forwards events to webhooks) has got.
 
-    This needs a right of its own, because it writes to the log and can raise alerts, which a plain reader cannot.
+    The reader role is not enough, because storing a position writes to the log and can raise alerts.
     """
     entry = access.get(caller.name)
     return caller.operations == LOCAL.operations if entry is None else "relay" in entry.extra

@@ -20,7 +20,7 @@ from raftpay.errors import (
 )
 from raftpay.server.callers import Caller
 
-# With these codes the request had no effect. The client may send it to the leader, retry later, or give up.
+# The following error codes all mean that the request had no effect.
 NOT_LEADER: Final = "not_leader"
 UNAVAILABLE: Final = "unavailable"
 OVERLOADED: Final = "overloaded"
@@ -31,7 +31,7 @@ FORBIDDEN: Final = "forbidden"
 RESTORED: Final = "restored"
 METHOD_NOT_FOUND: Final = "method_not_found"
 PROTOCOL: Final = "protocol"
-# These codes also mean no effect, and add a specific reason after the slash (see encode_error in wire/rpc.py).
+# These two codes also mean that the request had no effect. The part after the slash gives the exact reason.
 BAD_TOKEN: Final = f"{FORBIDDEN}/token"
 UNSUPPORTED: Final = f"{INVALID}/unsupported"
 # With this code the request may have taken effect, or still may.
@@ -134,7 +134,7 @@ class RefusalSender:
         self.waits_for = waits_for
 
     def refuse(self, call: Call, error: Exception) -> None:
-        """Refuse the call with the code that matches `error`. An error that no client can cause is raised again."""
+        """Refuse the call with the error code that matches `error`. Raise `error` again if no code matches it."""
         match error:
             case NotLeaderError(leader=leader):
                 self.refuse_not_leader(call, leader)

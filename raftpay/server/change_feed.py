@@ -22,18 +22,18 @@ from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call
 from raftpay.wire.fair_share import FairShare
 from raftpay.wire.rpc import encode_in_slices
 
-# The in-memory ledger imports this module without the server's libraries.
+# Replica is imported only for type checking, so that the in-memory test ledger needs no server libraries.
 if TYPE_CHECKING:
     from raftpay.replica.replica import Replica
 
-# Longer lists are encoded in slices, so that heartbeats are not delayed. Only a long linked chain makes one.
+# A list with more items is encoded in parts, so that it does not delay heartbeats. Only a linked chain is that long.
 _ITEMS_AT_ONCE: Final = 1000
 _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 _UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
 
 
 def _valid_lineages(lineages: Lineages, request: ChangesRequest) -> Lineages:
-    """Return the lineages (versions of history between data losses) whose cursors this request may use."""
+    """Return the versions of the ledger's history (lineages) whose cursors this request may use."""
     return lineages if isinstance(request, PackedChangesRequest) and request.rewinds else lineages.newest
 
 
@@ -69,7 +69,7 @@ def changes_after(
     after, timed = request.after[:80], _SINCE.search(request.after)
     since = min(int(timed[1]), TIME_MAX) if timed else 0
     lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
-    # A restore that has not been opened may still be abandoned, so readers are not yet told about its data loss.
+    # Do not report the data loss of a restore until an operator opens the ledger, as the restore could be abandoned.
     losses = [
         loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
     ]
@@ -82,7 +82,7 @@ def changes_after(
         make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
         page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
         if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
-            # A reader that received this cursor would be treated as already informed of the data loss.
+            # Withhold a cursor from after the unreported data loss. Its reader would never be told about that loss.
             raise NotCommitted(_UNOPENED)
         return replace(page, losses=losses, is_copy=epoch.is_copy)
     if after == "end":
@@ -106,7 +106,7 @@ def changes_after(
 
 
 def pre_encode(page: ChangePage) -> Slices[ChangePage]:
-    """Return the page with its long lists encoded in advance, in slices, so that sending it does not block."""
+    """Return the page with its long lists already encoded. The work is done in parts, so it does not block the loop."""
     if len(page.items) > _ITEMS_AT_ONCE:
         page = replace(page, items=(yield from encode_in_slices(page.items, 64)))
     if isinstance(page, PackedPage) and sum(len(part.id) for part in page.columns) > _ITEMS_AT_ONCE:
@@ -128,7 +128,7 @@ class ChangeWaiters:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}
         self._shares = FairShare()
-        # This is the end of the change feed at the time when the waiting readers were parked.
+        # The end of the change feed when the current readers began to wait. They are woken when the end moves.
         self._end = replica.ledger.changes.extent
         replica.machine.on_applied.append(self._wake_if_changed)
 
@@ -137,7 +137,7 @@ class ChangeWaiters:
         valid = _valid_lineages(replica.machine.epoch.lineages(replica.raft.bootstrap_id), request)
         position = _position(replica.ledger, request.after, valid)
         if position is None:
-            # This node may just be behind, so it catches up with the leader before it reports the cursor as lost.
+            # The cursor is unknown, but this node may only be behind. A linearizable read makes it catch up first.
             self._answer(call, request if request.read == "local" else replace(request, read="linearizable"))
         elif not request.wait_s or request.after == "end" or not replica.ledger.changes.is_end(position):
             self._answer(call, request)

@@ -1,8 +1,9 @@
 """Chooses the timestamp that the leader gives to each command, for proposer.py.
 
-The timestamp is the cluster's time, but always later than every earlier timestamp. The ledger's time may be ahead of
-the cluster's: slightly after a change of leader, or far if most clocks were wrong. Because it cannot go back, it then
-runs 10% slower than real time until the clocks have caught up. Holds still expire meanwhile, but last a ninth longer.
+The timestamp is the cluster's time, but always later than every earlier timestamp. The ledger's time can be ahead of
+the cluster's: slightly after a change of leader, or far if most clocks were wrong. The ledger's time cannot go back, so
+it then runs 10% slower than real time until the clocks have caught up. Holds still expire meanwhile, but last 11%
+longer.
 """
 
 from collections.abc import Callable
@@ -24,19 +25,19 @@ class CommandTime:
 
     def __init__(self, ledger: Ledger, cluster_ns: Callable[[], int], steady_s: Callable[[], float]) -> None:
         self._ledger, self._cluster_ns, self._steady_s = ledger, cluster_ns, steady_s
-        # These are the latest timestamp handed out or seen in the ledger, and the monotonic time at which that was.
+        # The latest timestamp handed out or seen in the ledger, and the monotonic time at which it was recorded here.
         self._last, self._last_s = 0, steady_s()
 
     def now(self) -> int:
         """Return the timestamp that a command would get now. Raises ClockError."""
         if self._ledger.time > self._last:
-            # The ledger has a later timestamp, so another node has been the leader in the meantime.
+            # Continue from the ledger's later timestamp, which another leader has handed out.
             self._last, self._last_s = self._ledger.time, self._steady_s()
         passed_ns = int((self._steady_s() - self._last_s) * _PACE * 1e9)
         return max(self._cluster_ns(), self._last + 1 + passed_ns)
 
     def wait_s(self, until: int) -> float:
-        """Return the least number of seconds until a command can get the timestamp `until`.
+        """Return how many seconds must pass, at least, before a command can get the timestamp `until`.
 
         While the cluster's time is unknown, return a short interval after which to ask again.
         """
@@ -48,7 +49,7 @@ class CommandTime:
     def take(self, events: int, *, is_still: bool = False) -> int:
         """Reserve timestamps for a command, one nanosecond per event, and return the first. Raises ClockError.
 
-        With `is_still`, the command directly follows the previous one, as if no time had passed.
+        With `is_still`, the first timestamp is one nanosecond after the previous command's last, whatever the time is.
         """
         time = self.now()
         if is_still:

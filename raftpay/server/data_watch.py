@@ -24,7 +24,7 @@ from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
 from raftpay.storage.snapshots import StateFile
 
 CHECK_INTERVAL_S: Final = 0.25
-# Each check covers only this many sealed segments, so that its cost stays the same as history grows.
+# Each check covers only this many segments of archived history, so that its cost stays the same as history grows.
 _SEGMENTS_PER_CHECK: Final = 8
 _RETRY_S: Final = 5.0
 
@@ -43,7 +43,7 @@ class DataWatch:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._next_segment = 0
-        # `_lost` has the missing sealed files by name, and `_unavailable` those of them that no peer could supply.
+        # `_lost` has the missing history files by name. `_unavailable` has those of them that no peer could supply.
         self._lost: dict[str, StateFile] = {}
         self._unavailable: dict[str, StateFile] = {}
         self._fetching: asyncio.Task[None] | None = None
@@ -126,11 +126,11 @@ class DataWatch:
                 if not self._is_here(name, file.size_bytes):
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
                     await self._replica.scrubber.check_now(name)
-                # A copy from a peer of another release may have a different size, and then replaces `file`.
+                # Done if the file is back, or if the archive now lists a peer's copy instead, whose size can differ.
                 if not self._replica.archive.has(file) or self._is_here(name, file.size_bytes):
                     self._forget(name)
                     continue
-                self._forget(name)  # Adding it again puts it at the end of the queue.
+                self._forget(name)  # Move the file to the end of the queue, by removing it and adding it again.
                 self._lost[name] = self._unavailable[name] = file
                 await asyncio.sleep(_RETRY_S)
         except Exception as error:  # noqa: BLE001  the task's outermost frame
@@ -141,7 +141,7 @@ class DataWatch:
         self._unavailable.pop(name, None)
 
     def _is_here(self, name: str, size_bytes: int) -> bool:
-        """Return whether the file exists with the expected size. The scrubber checks its content."""
+        """Return whether the file exists with the expected size. Its content is not checked here."""
         try:
             return os.stat(self._path_of(name)).st_size == size_bytes
         except (FileNotFoundError, NotADirectoryError):

@@ -1,4 +1,4 @@
-"""Logs the entries that open or close the ledger (replica/epochs.py says what an epoch is).
+"""Appends the log entries that open or close the ledger. Each begins a new epoch (replica/epochs.py).
 
 These entries bypass the write queue, because they must get into the log of a ledger that refuses all other writes.
 """
@@ -25,9 +25,9 @@ class EpochChanger:
         self._closing_term = 0
 
     def change(self, call: Call, request: CheckedRequest, new_epoch: Epoch) -> None:
-        """Log an operator's request in a command of its own, with which `new_epoch` begins.
+        """Propose an operator's request as a separate command, and switch the ledger to `new_epoch` with it.
 
-        To record a request in a ledger that is not open, pass its present epoch. No time passes in the ledger then.
+        To only record a request in a closed ledger, pass the current epoch. The ledger's time then stands still.
         """
         write = self._group_commit.deadlines.start(call, request, is_single=True)
         self._proposer.propose([write], self._completed(new_epoch))
@@ -61,7 +61,7 @@ class EpochChanger:
         return self._with_fork(new_epoch)
 
     def _with_fork(self, new_epoch: Epoch) -> Epoch:
-        """Record where a standby's events begin to differ from those of the ledger that it has followed."""
+        """On a standby, add to the new epoch the position up to which its events are the same as the primary's."""
         is_standby = self._machine.epoch.lineage != self._raft.bootstrap_id
         if is_standby and new_epoch.fork is None and self._proposer.version >= SETTINGS_VERSION:
             return replace(new_epoch, fork=self._ledger.changes.end)

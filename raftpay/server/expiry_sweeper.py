@@ -1,7 +1,7 @@
-"""Logs an empty command, called a sweep, when a hold is due to expire and no request arrives to carry the time.
+"""Proposes an empty command, called a sweep, when a hold is due to expire and no client is writing.
 
 The ledger has no clock: holds expire when a command with a later time is applied (ledger/ledger.py). Nodes also compare
-their digests after commands, so an idle leader sweeps every few seconds even if no hold is due.
+their ledger digests after commands, so an idle leader sweeps every few seconds even if no hold is due.
 """
 
 import asyncio
@@ -10,9 +10,9 @@ from typing import Final
 from raftpay.replica.replica import Replica
 from raftpay.server.proposer import CommandProposer
 
-# A timer stays wrong if the clock is set while it runs, so the due time is checked at least this often.
+# The longest that the timer runs. The due time is then computed again, in case the wall clock was set meanwhile.
 _TIMER_S_MAX: Final = 30.0
-# The ledger's clock and the event loop's timer may differ slightly. This minimum prevents a busy loop.
+# The shortest that the timer runs. It can fire just before the ledger's due time, and must not cause a busy loop.
 _TIMER_S_MIN: Final = 0.005
 # How long to wait before trying again when a sweep could not be proposed, for example on a full disk.
 _RETRY_S: Final = 0.25
@@ -27,19 +27,22 @@ _DISPUTED_INTERVAL_NS: Final = 10**9
 
 
 class ExpirySweeper:
-    """Keeps one timer, for the next sweep of a leader."""
+    """Makes an idle leader propose an empty command (a sweep) whenever a hold is due to expire."""
 
     def __init__(self, replica: Replica, proposer: CommandProposer) -> None:
         self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._proposer = proposer
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        # The ledger time by which the timer fires at the latest.
+        # The ledger time for which the timer was set. The timer can fire earlier, but not later.
         self._due_ns = 0
         self._is_closed = False
 
     def schedule(self) -> None:
-        """Sweep or set the timer, if this node leads and has no command in flight that would expire holds anyway."""
+        """On a leader, propose an empty command if one is due, or else set a timer for when it will be.
+
+        Do nothing while a command is in flight, because every command expires the holds that are due.
+        """
         if self._is_closed or self._proposer.in_flight:
             return
         is_disputed = bool(self._raft.cross_checks.divergence.dispute)
@@ -47,7 +50,7 @@ class ExpirySweeper:
         next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else idle_ns)
         due_ns = min(self._ledger.next_expiry or next_sample, next_sample)
         if self._timer is not None and self._due_ns <= due_ns:
-            # Each command postpones the idle sweep. One timer that fires early is cheaper than a timer per command.
+            # Keep the timer, although it will fire too early. That is cheaper than setting it again after each command.
             return
         if self._raft.role != "leader" or not self._machine.epoch.is_open:
             return
@@ -61,7 +64,7 @@ class ExpirySweeper:
                 self._set_timer(_RETRY_S, due_ns)
 
     def sweep_now(self) -> None:
-        """Log a command without requests, unless a command is in flight anyway."""
+        """Propose an empty command, unless a command is in flight anyway."""
         if not self._proposer.in_flight:
             self._proposer.propose([])
 

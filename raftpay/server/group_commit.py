@@ -21,13 +21,13 @@ from raftpay.server.protection import HostPort
 from raftpay.server.requests import CheckedRequest, with_caller
 from raftpay.server.write_queue import QueuedWrite, WriteQueue, WriteThrottle
 
-# A request counts as small if a command has room for this many requests of its size.
+# A request counts as small if this many requests of its size fit into one command.
 SMALL_PER_COMMAND: Final = 8
-# This many commands of small requests may overtake a large request. Without a limit, steady payments would starve it.
+# At most this many commands of small requests go ahead of a waiting large request, so that it cannot starve.
 OVERTAKING_MAX: Final = 8
-# Overdue requests are searched for at most this often, rather than once for each of them.
+# The check for timed-out requests runs at most this often, so that one check handles many requests.
 _DEADLINE_INTERVAL_S: Final = 0.02
-# How often to ask the throttle again about the requests that it holds back.
+# While WriteThrottle holds back requests, they are checked again at this interval.
 _THROTTLE_INTERVAL_S: Final = 0.02
 
 STOPPING: Final = "this node is stopping; nothing was written, use another one"
@@ -54,7 +54,7 @@ class WriteDeadlines:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, call: Call, request: CheckedRequest, *, is_single: bool) -> QueuedWrite:
-        """Return the request as a write whose deadline runs from now."""
+        """Wrap the request in a QueuedWrite, and start its timeout."""
         deadline = self._loop.time() + self._timeout_s
         if self._timer is None:
             self._timer = self._loop.call_at(deadline, self._refuse_overdue)
@@ -107,14 +107,14 @@ class GroupCommit:
             replica.ledger, self._loop.time, self._queue.small_events_max, host.memory_free_bytes
         )
         self._throttle_timer: asyncio.TimerHandle | None = None
-        # This timer ends the pause that the sealer asks for when it falls behind.
+        # Writes are paused while the archiving of history catches up. This timer ends the pause.
         self._pause_timer: asyncio.TimerHandle | None = None
-        # How many more events of small requests may pass during that pause.
+        # While writes are paused, small requests with this many more events in total are still let through.
         self._pause_events = 0
         # How many commands of small requests have overtaken a waiting large request in a row.
         self._overtaking_count = 0
         self._is_flush_due = False
-        # The last command had a single request and no other was waiting, so the next request goes out at once.
+        # True if a single client seems to be writing. Its next request is proposed at once, without waiting for others.
         self._is_lone_caller = False
         self._is_closed = False
         self._drained: asyncio.Future[None] | None = None
@@ -123,7 +123,7 @@ class GroupCommit:
 
     @property
     def refusal(self) -> str:
-        """Why this node takes no payments although it leads an open ledger, and what to do; "" if it takes them."""
+        """Return why this leader of an open ledger cannot take payments and what to do, or "" if nothing is wrong."""
         if not self._raft.is_ready or not self._machine.epoch.is_open:
             # A new leader does not become ready while the synchronous backup holds its first entry back.
             return self._lifecycle.mode.refusal
@@ -142,8 +142,8 @@ class GroupCommit:
     # ---- incoming requests ------------------------------------------------------------------------------------------
 
     def check_writable(self) -> None:
-        """Raise NotLeaderError or LedgerClosedError unless this node takes writes. Call it before decoding one."""
-        # Waiting requests passed this check a moment ago, and it is repeated before any request is proposed.
+        """Raise NotLeaderError or LedgerClosedError unless this node takes writes. Call it before decoding."""
+        # Skip the check if requests are queued: they just passed it, and it is repeated before anything is proposed.
         if not self._queue.event_count:
             self._lifecycle.check_writable()
 
@@ -173,7 +173,7 @@ class GroupCommit:
             self.flush_soon()
 
     def record(self, event: AuditEvent) -> None:
-        """Try to log an audit event of this node's own. The caller checks the ledger to learn the outcome."""
+        """Try to append an audit event that no client requested. Read the ledger later to see if it worked."""
         with suppress(NotLeaderError, LedgerClosedError):
             self._lifecycle.check_writable()
             if not self._is_closed and not self._raft.full_disk_reason:
@@ -203,7 +203,7 @@ class GroupCommit:
                 self._tell_drained()
 
     def _propose_waiting(self) -> None:
-        """Propose batches while the log has room. Raises the same errors as `check_writable`."""
+        """Propose batches until the limit on commands in flight is reached. Raises like `check_writable`."""
         queue = self._queue
         queue.held = self.pacing.held(queue)
         if queue.held and self._throttle_timer is None:
@@ -259,7 +259,7 @@ class GroupCommit:
         self._flush()
 
     def _pause(self, seconds: float) -> None:
-        """Keep all but a few small requests in the queue for this long, so that the sealer can catch up."""
+        """Keep all but a few small requests in the queue for this long, so that archiving the history can catch up."""
         if self._pause_timer is None and self._raft.is_ready:
             self._pause_events = self._queue.small_events_max
             self._pause_timer = self._loop.call_later(seconds, self._resume)
@@ -271,7 +271,7 @@ class GroupCommit:
     # ---- stopping ---------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Accept no more requests. The accepted ones continue."""
+        """Refuse new requests from now on. Requests that were already accepted are still processed."""
         self._is_closed = True
         self.sweeper.close()
 

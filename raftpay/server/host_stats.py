@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 _CGROUPS: Final = Path("/sys/fs/cgroup")
-# For each cgroup version, these name the files with the memory limits, the file with the usage, and two lines of
-# memory.stat: the page cache, and its tmpfs part, which the kernel cannot drop. memory.high counts as a limit because
-# the kernel throttles a process severely beyond it.
+# Where each cgroup version reports memory: (the files with limits, the file with the usage, two keys of memory.stat).
+# The keys are the page cache and its tmpfs part, which the kernel cannot free. memory.high counts as a limit, because
+# the kernel slows a process severely beyond it.
 _MEMORY_V2: Final = (("memory.max", "memory.high"), "memory.current", (b"file", b"shmem"))
 _MEMORY_V1: Final = (("memory.limit_in_bytes",), "memory.usage_in_bytes", (b"total_cache", b"total_shmem"))
 _NO_LIMIT: Final = 1 << 60

@@ -1,4 +1,4 @@
-"""Turns a request that changes one account or one setting into the request that goes into the log.
+"""Encodes a client's request to change one account or one setting, for the log.
 
 The in-memory ledger of tests uses this module too, so it must work without the server's libraries.
 """
@@ -15,7 +15,7 @@ ActionRequest = AccountUpdate | OperateRequest | NewUnit | ClosePeriodRequest | 
 
 
 def operate_of(request: OperateRequest, by: str = "") -> Operate:
-    # An overlong id is cut to one character over the limit, which keeps it invalid and the log entry small.
+    # Cut an overlong id to one character over the limit. The ledger still rejects it, and the log entry stays small.
     return Operate(request.action, request.account_id[: ID_LENGTH_MAX + 1], request.overdraft_limit, by)
 
 

@@ -26,7 +26,7 @@ from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 class QueryContext(Struct, frozen=True):
     """What a query needs to know besides the ledger: the node's position in the log, and who is asking."""
 
-    # This is the index of the last log entry that the node has applied.
+    # The index of the last log entry that the node has applied.
     index: int
     epoch: Epoch = Epoch()
     bootstrap_id: int = 0
@@ -36,13 +36,13 @@ class QueryContext(Struct, frozen=True):
     reply_bytes_max: int = MESSAGE_BYTES_MAX
 
 
-# A query function returns the reply, or a generator that computes it in slices. It must be pure, because the simulator
-# repeats it. The request is Any because each operation has its own type.
+# A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
+# effects, because the simulator runs it again. The request is Any because each operation has its own type.
 QueryFunction = Callable[[Ledger, QueryContext, Any], object]
 
 
 class LedgerQuery(NamedTuple):
-    """Says how a query is answered, which accounts it uses, and how many rows it holds in memory at most, if known."""
+    """Describes one query: `answer` computes it, `uses` lists its accounts, and `rows` bounds its rows in memory."""
 
     answer: QueryFunction
     uses: AccountsUsed
@@ -71,10 +71,11 @@ def _in(*fields: str) -> AccountsUsed:
     return lambda request: [attrgetter(field)(request) for field in fields]
 
 
-# These say which accounts a request uses. NO_ACCOUNT also suits a query whose answer omits other callers' accounts.
+# Each of these lists the accounts that a caller limited to a prefix must own to send a query. NO_ACCOUNT lets any
+# caller send it, which is right if the answer leaves out other callers' accounts.
 ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
 
-QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # Any: each operation has its own types.
+QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
     Operations.lookup_accounts: LedgerQuery(_lookup(LookupReply.accounts), lambda request: request.ids, lambda _: 0),
     Operations.lookup_transfers: LedgerQuery(

@@ -20,15 +20,15 @@ from raftpay.server.protection import HostPort, Protection
 class LedgerFacts(Struct, frozen=True, gc=False):
     """Everything that the state of a ledger depends on, as one node sees it at one moment."""
 
-    # The ledger's last entry, or the backup target, names a cluster that has taken over.
+    # True if another cluster has taken over, according to the ledger's last entry or to the backup target.
     has_successor: bool
-    # The cluster follows the backup of another cluster.
+    # True if this cluster is a standby, which replays the backup of another cluster.
     is_following: bool
-    # The node knows a leader, and has applied more than the first entry that every log begins with.
+    # True if the node knows a leader, and has applied at least one entry after the initial entry 1.
     has_leader_and_data: bool
-    # The ledger carries out commands: it began empty, or was opened after its recovery.
+    # True if the ledger executes commands. A restored ledger does not, until it is opened.
     is_open: bool
-    # This node leads and needs a lease from the backup target, but has none at the moment.
+    # True if this leader needs a lease from the backup target to acknowledge writes, and has none at the moment.
     has_lost_lease: bool
     # The fence has confirmed that no other cluster took over, or the ledger has no fence. A leader whose backup is to
     # be synchronous has also made it so.
@@ -36,7 +36,7 @@ class LedgerFacts(Struct, frozen=True, gc=False):
 
 
 def decide_state(facts: LedgerFacts) -> LedgerState:
-    """Return the state that follows from the facts. The first condition that holds decides."""
+    """Return the ledger's state for these facts. If several states apply, the first one tested wins."""
     if facts.has_successor:
         return LedgerState.CLOSED
     if facts.is_following:
@@ -58,9 +58,9 @@ class StateRules:
     write_refusal: str | None
     # The reason for refusing a read that must be current, or None. Local reads are always answered.
     read_refusal: str | None
-    # Whether the leader may call an unknown token invalid. Otherwise the token may be valid in another cluster.
+    # True if the leader can reject an unknown token as invalid. False if another cluster might know the token.
     may_reject_token: bool
-    # Whether the node may call an unknown cursor invalid, rather than have the client try elsewhere.
+    # True if the node can reject an unknown cursor as invalid. If False, the client is told to ask elsewhere.
     may_reject_cursor: bool = True
 
 
@@ -89,7 +89,7 @@ RULES: Final = {
         ),
         may_reject_token=False,
     ),
-    # Reads are not refused here, because their read barrier waits for a leader.
+    # Without a leader, reads are not refused here. A linearizable read fails later, unless a leader confirms it.
     LedgerState.LEADERLESS: StateRules(
         write_refusal="nothing was written: the cluster has no leader yet", read_refusal=None, may_reject_token=False
     ),
@@ -122,7 +122,7 @@ class Lifecycle:
 
     @property
     def is_empty(self) -> bool:
-        """Whether this node has no data yet, so that its epoch is a default rather than that of its cluster."""
+        """Return whether this node has no data yet. Its epoch is then only a default, not the cluster's real one."""
         return self._raft.applied_index <= 1
 
     @property
@@ -142,7 +142,7 @@ class Lifecycle:
         """Raise NotLeaderError or LedgerClosedError unless this node may put a write into the log."""
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        # A ready leader has all of the cluster's data, even if full disks have kept it from committing any entry.
+        # Never treat a ready leader as empty. It has all the data, even if full disks let it commit no entry yet.
         refusal = RULES[decide_state(self._collect_facts(is_empty=False))].write_refusal
         if cause := self.outage_cause():
             raise LedgerClosedError(f"nothing was written: {cause}")
@@ -156,9 +156,9 @@ class Lifecycle:
         return (self._fence is not None and self._fence.refusal) or self.mode.refusal or self._host.host_refusal()
 
     def may_acknowledge(self) -> bool:
-        """Return whether a committed write may be acknowledged, which ends once another cluster may have taken over.
+        """Return whether a committed write can be acknowledged. It cannot once another cluster may have taken over.
 
-        This asks only the fence, because a write stays committed even if this node has stopped leading since.
+        Leadership is not checked, because a write stays committed even if this node has stopped leading since.
         """
         return self._fence is None or self._fence.may_acknowledge()
 
@@ -171,10 +171,10 @@ class Lifecycle:
         state = self.state
         if state in (LedgerState.CLOSED, LedgerState.STANDBY):
             return RULES[state].read_refusal
-        # A lease that is only late may be renewed while the read waits at its barrier.
+        # Do not check the leader's lease yet. It may be renewed while the read waits for the leader's confirmation.
         if not has_passed_barrier:
             return None
-        # A follower learns about the lease from the leader's answer to the barrier.
+        # A leader knows whether it has its lease. A follower learned that when the leader confirmed the read.
         is_fenced = self.is_fenced if self._raft.role == "leader" else self._raft.reads.was_fenced
         return RULES[LedgerState.FENCED if is_fenced else state].read_refusal
 
@@ -190,7 +190,7 @@ class Lifecycle:
             is_confirmed = fence.has_looked and not (leader and leader.is_refusing)
         return LedgerFacts(
             has_successor=epoch.successor != 0 or (fence is not None and fence.is_over),
-            # An open ledger with data takes payments, even if its cluster file has a [standby] section by mistake.
+            # An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake.
             is_following=(
                 self._following is not None and (is_empty or not epoch.is_open) and self._following.info is not None
             ),

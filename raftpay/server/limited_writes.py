@@ -2,19 +2,19 @@
 
 A limited caller is restricted to the accounts of one prefix. account_scope.py has the rules that need no ledger state,
 and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
-transfer (ledger/rules/permissions.py). This module asks beforehand only to refuse with a clear message.
+transfer (ledger/rules/permissions.py). This module checks the same beforehand, only to give a clearer error message.
 
 Holds from before version 4 do not record who placed them. So until every member has version 4, the leader puts an
 *ownership mark* in front of the request for each hold. A mark is a transfer that always fails, so that the ledger keeps
-its id among the failed ids. Every release applies it alike, and it is sealed and backed up with the hold.
+its id among the failed ids. Every release applies a mark alike, and it is archived and backed up with the hold.
 
 1. A mark's id is a hash of the caller's prefix, the hold's id, and the timestamp that the hold gets if this very
    request creates it. So resending the id of somebody else's hold does not claim that hold.
-2. A hold has the prefix "" if an unlimited caller placed it on an account that a limited payer may debit.
-3. A token is marked when it is granted. An unmarked token comes from a release that marked no holds, so it may also
-   settle unmarked holds, as it always could, except for holds that close an account or were imported.
-4. Between the check of a hold and the moment at which its post or void is applied, nobody else may place a hold with
-   that id. `HoldClaims` ensures this.
+2. If an unlimited caller places a hold on a limited payer's account, the mark uses the prefix "".
+3. A token also gets a mark when it is granted. A token without one comes from a release that marked no holds. It can
+   still settle unmarked holds, except for holds that close an account or were imported.
+4. From the check of a post or void until it is applied, nobody else can place a hold with its target's id. `HoldClaims`
+   ensures this.
 """
 
 import hashlib
@@ -49,12 +49,12 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def _mark_id(*about: str | int | bytes) -> str:
-    """Return the id of an ownership mark. Existing ledgers contain these ids, so the formula must never change."""
+    """Return the id of a mark that records who owns a hold. Ledgers store these ids, so never change the formula."""
     return MARK_PREFIX + hashlib.sha256(_encode(about)).hexdigest()[:32]
 
 
 def _mark(mark_id: str) -> Transfer:
-    """Return an ownership mark: a void of a nonexistent hold, which fails and so only uses up `mark_id`."""
+    """Return a transfer that always fails, so that the ledger stores `mark_id` among its failed ids."""
     return Transfer(mark_id, "", "", None, flags=int(TransferFlag.VOID_PENDING), target_id=mark_id[:-1])
 
 
@@ -63,13 +63,13 @@ def _request(events: Sequence[Transfer]) -> bytes:
 
 
 def token_mark(token_hash: bytes) -> CheckedRequest:
-    """Return the request that writes the ownership mark for a newly granted token."""
+    """Return the request that marks a new token as unable to settle holds whose owner is not recorded."""
     encoded = _request([_mark(_mark_id(token_hash))])
     return CheckedRequest(msgspec.Raw(encoded), len(encoded), 1)
 
 
 def with_marks(events: Sequence[Transfer], holds: Sequence[int], prefix: str, time: int) -> bytes:
-    """Encode a request with one ownership mark for each hold, followed by the events.
+    """Encode the events as a request, preceded by one mark for each hold. A mark records who placed the hold.
 
     `holds` are indexes into `events`, and `time` is the first mark's timestamp. The length of the result does not
     depend on `time`.
@@ -80,7 +80,7 @@ def with_marks(events: Sequence[Transfer], holds: Sequence[int], prefix: str, ti
 
 
 def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, token_hash: bytes) -> Slices[str]:
-    """Return the id of a hold that the caller with this prefix and token may not settle, or "" if there is none."""
+    """Return the id of one of `holds` that this caller is not allowed to post or void, or "" if it may settle all."""
     own = {_mark_id(prefix, hold.id, hold.timestamp): hold for hold in holds}
     token = _mark_id(token_hash)
     found = yield from ledger.queries.failed_among([token, *own])
@@ -96,7 +96,7 @@ def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, t
 
 
 class HoldClaims:
-    """Locks the ids of holds that requests in progress place or settle, so that callers cannot race for an id."""
+    """Locks the ids of the holds that running requests place or settle, so that two callers cannot race for an id."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -115,9 +115,9 @@ class HoldClaims:
         return True
 
     def release(self, prefix: str, ids: Collection[str], *, at: int) -> None:
-        """Release the claims on `ids` once the ledger's time has reached `at`, when the request's outcome is certain.
+        """Release the locks on `ids`, but not before the ledger's time reaches `at`.
 
-        `at` is the request's timestamp in the log, or 0 to release at once.
+        `at` is the request's timestamp in the log, after which its outcome is certain. Pass 0 to release at once.
         """
         if at > self._ledger.time:
             self._undecided.append((at, prefix, ids))
@@ -162,7 +162,7 @@ class LimitedWrites:
         if request.is_dated and self._refuses_dates(call):
             return
         if with_current_rights(call.caller, self._ledger.access).accounts:
-            # The request queues like a query, so it cannot overtake earlier transfers that are still being checked.
+            # A limited caller's transfers are checked in the query queue. Use that queue too, to keep their order.
             self._reads.submit_local(call, in_turn())
         else:
             self._group_commit.submit(call, request)
@@ -196,7 +196,7 @@ class LimitedWrites:
         return not call.is_open
 
     def _refuses_dates(self, call: Call) -> bool:
-        """Refuse the call if its caller may not send value dates, and return whether it was refused.
+        """Refuse the call if its caller lacks the right to send value dates, and return whether it was refused.
 
         Even today's date is refused. Otherwise a request could succeed, and its retry be forbidden after midnight.
         """
@@ -209,10 +209,10 @@ class LimitedWrites:
         return not call.is_open
 
     def refuses_early(self, call: Call, feature: str) -> bool:
-        """Refuse the call if the ledger does not record callers yet, and return whether it was refused.
+        """Refuse the call if the ledger is too old to record who sent a request. Return whether it was refused.
 
-        Group commit cannot do this check: if the version rose while the request waited there, it would be logged
-        unchecked.
+        Group commit's own version check comes too late: after an upgrade during the wait, it would let the request
+        through although its caller's rights were never checked.
         """
         if (version := self._group_commit.proposer.version) < CALLERS_VERSION:
             call.refuse(UNSUPPORTED, TOO_EARLY.format(feature, CALLERS_VERSION, version))
@@ -253,7 +253,7 @@ class LimitedWrites:
             self._reads.submit_local(write, self._check(write, request, prefix))
 
     def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
-        """Check a limited caller's request, then submit or refuse it. This runs in slices, as it may read the disk."""
+        """Check the rights of a caller limited to `prefix`, which can read the disk. Then submit or refuse."""
         term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
         pause = [None] if request.size_bytes > 64 * KIB else []
         events = transfers_in(request)
@@ -316,7 +316,7 @@ class LimitedWrites:
     # ---- before command version 4 -----------------------------------------------------------------------------------
 
     def _prefixes_at_stake(self, request: CheckedRequest) -> tuple[str, ...]:
-        """Return the account prefixes of all limited payers, or none if the request certainly contains no holds."""
+        """Return the account prefixes to which payers are limited, or () if the request certainly has no holds."""
         count, all_flags, _ = scan_transfers(memoryview(request.encoded)[_HEAD_BYTES:])
         if count and not all_flags & _PENDING:
             return ()
@@ -331,12 +331,12 @@ class LimitedWrites:
         if not self._claims.try_claim(prefix, ids):
             call.refuse(UNAVAILABLE, "another caller is using the id of one of these holds right now; try again")
             return None
-        # Imported holds keep their own timestamps, so they cannot be marked. A batch is either all imported or not.
+        # Imported holds get no ownership mark, as they keep their own timestamps. If one event is imported, all are.
         marked = [] if events[0].flags & _IMPORTED else holds
         return _MarkedWrite(call, events, marked, prefix, lambda time: self._claims.release(prefix, ids, at=time))
 
     def _submit(self, write: "_MarkedWrite", request: CheckedRequest) -> None:
-        # Even a request without marks needs `encoded_at`, because its claims last until its timestamp has passed.
+        # Set `encoded_at` even if no hold gets a mark: it also records the timestamp at which the id locks end.
         if any(event.target_id or event.flags & _PENDING for event in write.events):
             size_bytes, count = len(write.encoded_at(0)), len(write.holds) + request.event_count
             if size_bytes > self._size_bytes_max:
@@ -354,10 +354,10 @@ def _holds(events: Sequence[Transfer], prefixes: tuple[str, ...]) -> list[int]:
 
 
 class _MarkedWrite(CallProxy):
-    """Wraps a create_transfers call that gets ownership marks, and removes the marks' results from the reply.
+    """Wraps a create_transfers call to which ownership marks are added, and removes their results from the reply.
 
-    `holds` are the indexes of the events that get a mark. `release` ends the claims on the hold ids, given the
-    request's timestamp or 0. `shown` turns the ledger's results into those that the caller may see.
+    `holds` are the indexes of the events that get a mark. `release` unlocks the hold ids, given the request's timestamp
+    or 0. `shown` turns the ledger's results into those that the caller may see.
     """
 
     def __init__(

@@ -50,7 +50,7 @@ HISTOGRAMS: Final = {
     "peer_round_trip": "Pings and heartbeats, with the time in both processes",
 }
 
-# A series is identified by the metric's name without prefix and the value of its one label ("" for none).
+# Identifies a time series: (the metric's name without "raftpay_", the value of its only label or "").
 Series = tuple[str, str]
 # These counters are exported as 0 from the start, because Prometheus's rate() misses a new series' first increase.
 _EXPECTED: Final = (
@@ -67,7 +67,7 @@ class Metrics(Collector):
         self._info = info
         self._added: deque[tuple[Sample, dict[Series, list[float]]]] = deque(maxlen=SAMPLES_MAX)
         self._added_s = time.monotonic()
-        # This holds the node's latest status, and whether the node is ready.
+        # The node's latest status, and whether the node is ready.
         self.state: tuple[NodeStatus, bool] | None = None
         # The lock protects all attributes defined below.
         self._lock = threading.Lock()
@@ -173,7 +173,7 @@ def _values(sample: Sample) -> Iterator[tuple[str, IndicatorInfo, list[str], dic
     for name, about in INDICATORS.items():
         value = getattr(sample, name)
         if isinstance(value, dict):
-            # The label's name is the last word of the description, as in "declined, by result".
+            # Take the label's name from the end of the description: "declined, by result" gives the label "result".
             yield name, about, about.meaning.split()[-1:], value
         else:
             yield name, about, [], {} if value is None else {"": value}
@@ -188,7 +188,7 @@ REFRESH_INTERVAL_S: Final = 1.0
 # A node whose event loop has hung for this many seconds fails /ready. After DEAD_AFTER_S it fails /alive too.
 UNREADY_AFTER_S: Final = 5.0
 DEAD_AFTER_S: Final = 30.0
-# Beyond this limit a new connection replaces the oldest, so that idle connections cannot lock out a health check.
+# At this many open connections, a new one replaces the oldest, so that idle ones cannot lock out a health check.
 CONNECTIONS_MAX: Final = 8
 CONNECTION_TIMEOUT_S: Final = 5.0
 # The server sleeps this long after each connection, because its threads compete with the event loop for the GIL.
@@ -212,7 +212,7 @@ class HealthPort:
             {"cluster_id": node.config.cluster_id, "name": node.name, "version": raftpay.__version__}
         )
         node.sampler.on_sample.append(lambda sample: self._metrics.add(sample, node.raft.health))
-        # This is the leader's commit index at the previous refresh. A ready follower must have applied up to it.
+        # The leader's commit index a second ago. A follower counts as ready only if it has applied that far.
         self._due_index: int | None = None
         self._refresh()
         self._is_closed = False

@@ -54,9 +54,10 @@ logger = logging.getLogger("raftpay.node")
 
 _SIZES: Final = WindowSizes()
 DAY_S: Final = 86_400
-# This is an environment variable, because the older release would refuse to start with an unknown key or flag.
+# Setting this environment variable to a release keeps a downgrade to that release possible. It is not a setting or a
+# flag, because the older release would refuse to start with one that it does not know.
 HOLD_VARIABLE: Final = "RAFTPAY_HOLD_UPGRADE"
-# This maps each release that a node can be downgraded to, to that release's command version.
+# The command version of each release to which a node can be downgraded.
 _HELD_VERSIONS: Final = {"0.3.0": 4, "0.4.0": 5}
 
 
@@ -65,15 +66,15 @@ class NodeParts:
     """The dependencies of a node that differ between a real machine and the simulator."""
 
     environment: BackupEnvironment
-    # This returns how much more memory the process can get, or None if that is unknown.
+    # Returns how much more memory the process can get, or None if that is unknown.
     memory_free_bytes: Callable[[], int | None]
-    # This is None on a simulated disk, whose files nobody else can delete.
+    # Detects deleted data files. It is None on a simulated disk, whose files nobody else can delete.
     data_watch: DataWatch | None
-    # This is None in the simulator, and if the cluster file has neither [backup] nor [standby].
+    # Turns a former primary into a standby. It is None in the simulator, and without a [backup] or [standby] section.
     rejoining: "NodeRejoin | None"
-    # True if the cluster file has a [standby] section that no longer applies after a recovery.
+    # True if this cluster is no longer a standby, although its cluster file still has a [standby] section.
     was_standby: bool
-    # The simulator wraps the function that starts requests, to record them.
+    # Wraps the function that starts each request. The simulator uses this to record the requests.
     watched: Callable[[BeginRequest], BeginRequest] = lambda begin: begin
 
 
@@ -81,10 +82,10 @@ class Node:
     """One member of the cluster. Use `await Node.start(config, name)`, and later `await node.stop()`."""
 
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, parts: NodeParts, opened: ExitStack) -> None:
-        """Connect the parts; nothing runs before `take_part`. `start` and the simulator call this.
+        """Connect the node's parts without starting them; `take_part` starts them.
 
-        `replica` must have joined its cluster. `opened` holds the resources that `close` must release, and the node
-        takes them over once construction has succeeded.
+        `replica` must have joined its cluster. `opened` holds the resources that `close` must release. The node owns
+        them once this constructor has succeeded.
         """
         self.config, self.name = config, name
         self.node_config = config.node(name)
@@ -98,7 +99,7 @@ class Node:
         self.following: StandbyFollower | None = None
         self.promoting: AutoPromoter | None = None
         self._leaving: list[StoreWorker] = []
-        # The sampler stays None in simulated nodes.
+        # `start` creates the sampler, which measures the node every second. Simulated nodes have none.
         self.sampler: Sampler | None = None
         if config.backup is not None:
             from raftpay.backup import log_shipper, tail_shipper, target  # noqa: PLC0415 - slow to load
@@ -221,7 +222,7 @@ class Node:
 
     def _log_start(self) -> None:
         journal = self.replica.journal
-        fields: dict[str, Any] = {  # Any: log fields can have any type.
+        fields: dict[str, Any] = {  # The type is Any because log fields can have any type.
             "node": self.name,
             "cluster": self.config.cluster_id,
             "peer": self.node_config.peer,
@@ -279,7 +280,7 @@ class Node:
 
     async def wait_failed(self) -> Exception:
         """Wait until the Raft engine stops after a fatal error, and return it. On a healthy node this never returns."""
-        # Cancelling this wait must not cancel `failure`, or the engine would believe that it has stopped.
+        # Shield `failure` from cancellation. A cancelled future counts as done, which would stop the engine.
         return await asyncio.shield(self.raft.failure)
 
 
@@ -319,8 +320,7 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
 
 def _held_version() -> int:
     found = os.environ.get(HOLD_VARIABLE, "")
-    # The running release's own version is allowed and has no effect. Operators set it before the next upgrade, and it
-    # is still set after a downgrade.
+    # Accept and ignore this release's own version, which is set just before an upgrade and after a downgrade.
     if found not in ("", __version__, *_HELD_VERSIONS):
         raise ConfigError(
             f"{HOLD_VARIABLE}: found {found!r}, expected {' or '.join(_HELD_VERSIONS)}, the releases that a node can "

@@ -59,24 +59,24 @@ def _notify_systemd(path: str, message: str) -> None:
 
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-# These signals would end the process by default, and log rotation tools send them. Python itself already ignores
-# SIGPIPE and SIGXFSZ.
+# Log rotation tools send these signals. They would end the process by default, so the node handles or ignores them.
+# Python itself already ignores SIGPIPE and SIGXFSZ.
 _HARMLESS_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _STDERR: Final = 2
 # When the process must end at once, it waits only this long for its last log line to be written.
 _LAST_LINE_S: Final = 0.2
 # After a second stop signal the exit code is 128 plus the signal's number, as shells report a killed process.
 _SIGNALLED: Final = 128
-# These are parameters for mallopt(3). Blocks of _LARGE_BYTES or more are allocated by mmap, and up to _KEPT_BYTES of
-# free memory is kept for smaller ones. Setting them stops glibc from adjusting them by itself.
+# Parameters for mallopt(3). Blocks of _LARGE_BYTES or more come from mmap. Up to _KEPT_BYTES of freed memory is kept
+# for smaller blocks. Setting these thresholds also stops glibc from adjusting them.
 _M_MMAP_THRESHOLD: Final = -3
 _LARGE_BYTES: Final = 12 << 20
 _M_TRIM_THRESHOLD: Final = -1
 _KEPT_BYTES: Final = 64 << 20
-# This parameter limits malloc to one arena, so that each thread can reuse memory that another has freed.
+# The mallopt(3) parameter for the number of arenas. With one arena, a thread can reuse memory that another has freed.
 _M_ARENA_MAX: Final = -8
 
-# This callback runs on the event loop once the node has started.
+# A callback that runs on the event loop once the node has started.
 OnStart = Callable[[Node], None] | None
 
 
@@ -148,7 +148,7 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     broken: asyncio.Future[Exception] = loop.create_future()
     loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
     stop = _listen_to_signals(loop, log)
-    # A SIGHUP during the start is kept for later: the certificates may have been read already.
+    # Remember a SIGHUP that arrives during startup, so that the certificates are reloaded once the node runs.
     hung_up = asyncio.Event()
     loop.add_signal_handler(signal.SIGHUP, hung_up.set)
     # From here on most new objects are ledger data without cycles. Collect garbage rarely, because each full scan
@@ -160,7 +160,7 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     while not stop.done():
         await _run_once(config, name, on_start, hung_up, stop=stop, broken=broken)
         if not stop.done():
-            gc.collect()  # Reference cycles keep the previous run's ledger in memory.
+            gc.collect()  # Free the old ledger before the restart. Reference cycles would keep it in memory.
 
 
 async def _run_once(
@@ -172,7 +172,7 @@ async def _run_once(
     stop: "asyncio.Future[None]",
     broken: "asyncio.Future[Exception]",
 ) -> None:
-    """Start a node and run it until it stops gracefully, on a signal or to restart after `raftpay standby rejoin`."""
+    """Start a node, and run it until a signal stops it or `raftpay standby rejoin` makes it restart."""
     loop = asyncio.get_running_loop()
     DirectorySwap(config.node(name).data).finish()
     check_files_are_back(config.node(name).data)
@@ -214,11 +214,11 @@ async def _serve(
     assert node.data_watch is not None
     notify_systemd_started(asyncio.get_running_loop())
     failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
-    ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: the results differ in type.
+    ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # The type is Any because the results differ.
     await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
     failed.cancel()
-    # Deleted files may first show up as some other error. The data watch finds the real cause, and also keeps the
-    # node from restarting without the files.
+    # Check for deleted files first, because they may be the real cause of another error. The check also keeps the node
+    # from restarting without those files.
     if (lost := node.data_watch.look()) is not None:
         if not failure.done():
             node.raft.fail(lost)
@@ -250,7 +250,7 @@ def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
 def tune_allocator() -> None:
     """Tell glibc's malloc to keep freed blocks up to the size of a log entry or a history segment.
 
-    Such blocks are soon needed again, and getting fresh pages from the kernel costs more than the work done on them.
+    Such blocks are soon needed again, and reusing them is much faster than getting fresh pages from the kernel.
     """
     # Other C libraries have no mallopt. The node then works all the same, and only uses more memory.
     with contextlib.suppress(OSError, AttributeError):
@@ -279,12 +279,11 @@ def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) 
     return stop
 
 
-# The values are Any because `context` is asyncio's own description of the error.
 def _note_bug(broken: "asyncio.Future[Exception]", context: dict[str, Any]) -> None:
     """Handle an exception that reached the event loop: treat it as a bug, and stop the node by completing `broken`.
 
-    An OSError of a single connection is only logged. An exception from one of our own callbacks comes with its handle,
-    and counts as a bug whatever its type.
+    An OSError is only logged if it comes from a client's or peer's connection. If it comes from one of our own
+    callbacks, `context` has the key "handle", and it counts as a bug too.
     """
     error = context.get("exception")
     if isinstance(error, OSError) and "handle" not in context:

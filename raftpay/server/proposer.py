@@ -31,14 +31,14 @@ logger = logging.getLogger("raftpay.node")
 _request_of: Final = attrgetter("request")
 _event_count_of: Final = attrgetter("request.event_count")
 
-# One more command may be in flight for each period of this length in a network round trip.
+# On a slow link, one extra command is allowed in flight for every 10 ms of network round trip.
 ROUND_TRIP_STEP_US: Final = 10_000
 # With a synchronous backup at least this many commands may be in flight, because each waits for the backup target.
 _SYNCHRONOUS_IN_FLIGHT_MAX: Final = 4
 
 
 class CommandProposer:
-    """Holds the commands that this node has proposed and that are not applied yet.
+    """Proposes commands to Raft, and tracks each until it is applied or has failed.
 
     `on_finished` is called after the requests of a command have been answered or refused. Its second argument says
     whether the command was applied.
@@ -57,12 +57,12 @@ class CommandProposer:
         self._lifecycle, self._refusals, self._on_finished = lifecycle, refusals, on_finished
         self._loop = asyncio.get_running_loop()
         self.time = CommandTime(self._ledger, self._raft.cross_checks.time_ns, self._loop.time)
-        # The requests of each command in flight, by a running number. An expiry sweep has no requests.
+        # The requests of each command in flight, by a running number. A command that only expires holds has none.
         self.in_flight: dict[int, list[QueuedWrite]] = {}
         self._proposed_count = 0
         # The event loop's time at which the latest command was proposed.
         self.last_proposed_s = 0.0
-        # A full disk is logged when it begins and when it ends, not with each refusal.
+        # True while writes are refused for a full disk. Only changes of this flag are logged, not each refusal.
         self._is_disk_full = False
         # The number of events that were answered since the node started.
         self.answered_count = 0
@@ -71,9 +71,9 @@ class CommandProposer:
 
     @property
     def version(self) -> int:
-        """The version for new commands: the newest that every member can apply.
+        """Return the command version for new commands: the newest that every member can apply.
 
-        A member that is too old even for the oldest version that the ledger still accepts stops itself and says why.
+        It is never below the ledger's minimum version. A member that is too old for that version stops with an error.
         """
         return max(self._ledger.version_min, min(self._raft.options.command_version, self._raft.command_version))
 
@@ -88,7 +88,7 @@ class CommandProposer:
         return (write for batch in self.in_flight.values() for write in batch if write.call.is_open)
 
     def now_ns(self) -> int:
-        """Return the time that a command would get now. A node that cannot give one returns its best estimate."""
+        """Return the timestamp that a command would get now, or an estimate if this node cannot propose commands."""
         if self._raft.is_ready:
             with suppress(ClockError):
                 return self.time.now()
@@ -96,7 +96,7 @@ class CommandProposer:
         return max(self._ledger.time, clocks.agreed_ns or clocks.wall_ns())
 
     def full_disk_reason(self) -> str:
-        """Return whose disks are too full for a write, or "". Another node is asked to lead if that would help."""
+        """Return a phrase that names the full disks, or "". If another node could take writes, ask it to lead."""
         if reason := self._raft.full_disk_reason:
             self._raft.cannot_serve(reason)
             if not self._is_disk_full:
@@ -109,9 +109,9 @@ class CommandProposer:
     def propose(self, batch: list[QueuedWrite], new_epoch: Epoch | None = None, *, version: int = 0) -> bool:
         """Propose one command for these requests, or refuse them all. Return whether the command was proposed.
 
-        `new_epoch` begins with the command, if it is given. A caller that has already read `self.version` passes it.
+        If `new_epoch` is given, the command also switches the ledger to it. `version` defaults to `self.version`.
         """
-        # On a full disk a sweep can wait, unless the nodes need a new command to find out whose state has diverged.
+        # Skip an empty command on a full disk, unless the members need it to compare their differing ledgers again.
         if (
             not batch
             and new_epoch is None
@@ -120,8 +120,8 @@ class CommandProposer:
         ):
             return False
         try:
-            # The new time is later than every time in the log: a ready leader has applied all entries of earlier
-            # terms, and has given out the times of its own term itself.
+            # `take` returns a time after every time in the log. This leader has applied the entries of earlier terms,
+            # and has chosen the times of its own term itself.
             is_still = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
             time = self.time.take(sum(map(_event_count_of, batch)), is_still=is_still)
             command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
@@ -136,9 +136,9 @@ class CommandProposer:
     def propose_audit_events(
         self, events: Sequence[AuditEvent], new_epoch: Epoch | None = None, *, then: Callable[[], None] | None = None
     ) -> None:
-        """Try to log events that this node has decided on itself, and call `then` when the attempt has an outcome.
+        """Try to append audit events that no client requested, and call `then` when the attempt has an outcome.
 
-        No client waits for them, so a failure is silent. The caller checks the ledger, and tries again if necessary.
+        A failure is not reported. The caller must read the ledger, and try again if necessary.
         """
         requests = [check_single_request(event) for event in events]
         with suppress(NotLeaderError, DiskFullError, ClockError):
@@ -157,9 +157,10 @@ class CommandProposer:
         return encode_epoch_change(EpochChange(self._machine.epoch, new_epoch, command))
 
     def _on_result(self, number: int, results: object, error: Exception | None) -> None:
-        """Answer a single client at once, and anything else in the next iteration of the event loop.
+        """Pass a command's outcome to its requests, in the next iteration of the event loop if necessary.
 
-        This runs inside the Raft engine, which is not reentrant, and a `CallProxy` might call the engine again.
+        This runs inside the Raft engine, which is not reentrant. Only a single plain call is answered at once, because
+        a `CallProxy` might call the engine again.
         """
         batch = self.in_flight.get(number, ())
         if len(batch) == 1 and results and not isinstance(batch[0].call, CallProxy):
@@ -170,7 +171,7 @@ class CommandProposer:
     def _finish(self, number: int, results: object, error: Exception | None) -> None:
         batch = self.in_flight.pop(number, None)
         if batch is None:
-            return  # An engine that fails during a proposal reports the failure twice.
+            return  # Already finished: an engine that fails during a proposal reports the failure twice.
         if error is None:
             self._distribute(batch, results)
         else:

@@ -1,4 +1,4 @@
-"""The interfaces through which request handling uses the backup, the fence, the standby and the node's machine.
+"""The interfaces through which request handlers use the backup, the failover machinery and the node's machine.
 
 `Node` implements `HostPort`, and the packages backup and failover implement the others. A node imports those packages
 only if its cluster file needs them, because their libraries are slow to load.
@@ -22,7 +22,7 @@ class HostPort(Protocol):
         """Return how much more memory the process can get, or None if that is unknown."""
 
     def samples(self, after_s: float) -> Samples:
-        """Return the node's indicators after the given time."""
+        """Return the node's per-second measurements that were taken after the time `after_s`."""
 
 
 class BackupPort(Protocol):
@@ -31,20 +31,20 @@ class BackupPort(Protocol):
 
 
 class FencePort(Protocol):
-    # The backup target names a cluster that has taken over from this one.
+    # True once the backup target shows that another cluster has taken over from this one.
     is_over: bool
 
     @property
     def has_looked(self) -> bool:
-        """Whether this node has checked the backup target for a successor since it started."""
+        """Whether this node has checked the backup target for a takeover by another cluster since it started."""
 
     @property
     def has_seen_target(self) -> bool:
-        """Whether this node has made the checks in the backup target that it needs in order to lead."""
+        """Whether this node has checked the backup target for a takeover and for a foreign log, as a leader must."""
 
     @property
     def is_fenced(self) -> bool:
-        """Whether this leader has seen a successor, or has no lease although it needs one."""
+        """Whether another cluster has taken over, or could have because this leader's lease has run out."""
 
     @property
     def lease(self) -> ClusterLease | None:
@@ -55,7 +55,7 @@ class FencePort(Protocol):
 
     @property
     def refusal(self) -> str:
-        """Why this leader may not acknowledge writes and what to do; "" if it may, or is about to find out."""
+        """Why this leader cannot acknowledge writes and what to do. It is "" if it can, or is still checking."""
 
     async def wait_until_backed_up(self, index: int) -> None:
         """Return once every successor will find the log up to the applied entry `index`. Raises StorageError."""
@@ -101,12 +101,15 @@ class PromotionPort(Protocol):
 
 class RejoinPort(Protocol):
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
-        """Do this node's step of a failback. Return None while it is under way. Raises Rejected or NotCommitted."""
+        """Do this node's part in turning its cluster into a standby. Return None while that is in progress.
+
+        Raises Rejected or NotCommitted.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """The parts of a node that guard against the loss of its site."""
+    """The parts of a node that handle backup and failover."""
 
     # The next four parts are None if the cluster file has no [backup] section.
     shipping: BackupPort | None
@@ -116,8 +119,8 @@ class Protection:
     # The next two parts are None if the cluster file has no [standby] section.
     following: StandbyPort | None
     promoting: PromotionPort | None
-    # This is None if the cluster file has neither section.
+    # This is None if the cluster file has neither a [backup] nor a [standby] section.
     rejoining: RejoinPort | None
-    # True if the cluster file has a [standby] section that no longer applies after a recovery.
+    # True if this cluster is no longer a standby, although its cluster file still has a [standby] section.
     was_standby: bool
     lease_clock: LeaseClock

@@ -2,8 +2,8 @@
 
 Everything here is a pure function of the ledger, so the simulator can repeat it.
 
-After a recovery that lost data, the ledger has a new lineage, and an old row number means another row or none. So
-cursors carry the lineage, and an old cursor is refused rather than skipping rows.
+A recovery that loses data starts a new version of the ledger's history, called a lineage. Old row numbers may then
+point to other rows. So each cursor names its lineage, and a cursor of an older lineage is refused.
 
 Sums and statements by value date are computed as of a position, `LINEAGE-ROW-ACCOUNT-TIME`, which was the end of the
 ledger at some moment. Rows never change, so a position means the same on every node that has reached it.
@@ -42,7 +42,7 @@ _LINEAGE_END = "."
 
 
 def strip_lineage(request: Request, lineage: int) -> Request:
-    """Return the request with the lineage removed from its cursor. Raises CursorLost if it predates a data loss."""
+    """Remove the prefix that `with_lineage` added to the request's cursor. Raises CursorLost if data was lost since."""
     if (
         not isinstance(request, HistoryRequest | AccountsRequest | HoldsRequest | TransfersRequest | ValueDatesRequest)
         or not request.query.cursor
@@ -58,7 +58,7 @@ def strip_lineage(request: Request, lineage: int) -> Request:
 
 
 def with_lineage(reply: object, lineage: int) -> object:
-    """Return the reply with the ledger's lineage prepended to its cursor, so that a later restore can be detected."""
+    """Prefix the reply's cursor with `lineage`, an id that changes whenever a restore loses data."""
     if lineage and isinstance(reply, Page) and reply.cursor:
         return replace(reply, cursor=f"{_lineage_text(lineage)}{_LINEAGE_END}{reply.cursor}")
     return reply
@@ -74,7 +74,7 @@ _encode: Final = msgpack.Encoder().encode
 class LookupReply:
     """Looks up records by id for a caller limited to `prefix`, and raises TooLargeError if the reply gets too long.
 
-    A short request can ask for a huge reply, so each record is counted as it is found, and the work stops early.
+    A short request can ask for a huge reply, so the size is checked during the lookup and not only at the end.
     """
 
     def __init__(self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int) -> None:

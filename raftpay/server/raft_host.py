@@ -1,4 +1,4 @@
-"""Answers the questions that Raft asks about the ledger and its backup. raft/host.py documents each of them."""
+"""Implements `RaftHost` (raft/host.py), through which Raft gets facts about the ledger and its backup."""
 
 from raftpay.replica.automatic_steps import pause_of
 from raftpay.replica.replica import Replica

@@ -26,42 +26,42 @@ from raftpay.log import log_line
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection, RefusalSender
 from raftpay.wire.fair_share import FairShare
 
-# The in-memory ledger imports this module without the server's libraries.
+# RaftNode is imported only for type checking, so that the in-memory test ledger needs no server libraries.
 if TYPE_CHECKING:
     from raftpay.raft.node import RaftNode
 
 logger = logging.getLogger("raftpay.node")
 
-# A query is its call, the steps that answer it, and whether it is heavy (may hold more than LIGHT_ROWS_MAX rows).
+# A queued query: (its call, the iterator that computes the answer, whether it can hold over LIGHT_ROWS_MAX rows).
 PendingQuery = tuple[Call, Iterator[DiskJob | None], bool]
 
-# Queries yield the event loop after this many seconds, once the current step has finished.
+# Queries give the event loop back after running for this many seconds.
 SLICE_S: Final = 0.002
 _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
-# At most this many heavy queries of one caller run at the same time.
+# At most this many of a caller's queries with more than LIGHT_ROWS_MAX rows run at the same time.
 HEAVY_MAX: Final = 4
 _DONE: Final = object()
 
 
 class QueryScheduler:
-    """Runs queries step by step, taking turns among callers. `name` is this node's name, for error messages.
+    """Runs queries a little at a time, taking turns among callers. `name` is this node's name, for error messages.
 
-    `counts` and `sizes` track each caller's unanswered queries, including those announced with `update_counts`.
+    `counts` and `sizes` total each caller's unanswered queries. `update_counts` can add queries that wait elsewhere.
     """
 
     def __init__(self, name: str, run_job: RunJob) -> None:
         self._name, self._run_job = name, run_job
         self._loop = asyncio.get_running_loop()
-        # This holds the queries of each connection, in order of arrival.
+        # The queries of each connection, in order of arrival.
         self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
-        # This lists each caller's connections whose first query can run. The first caller's first one goes next.
+        # For each caller, the connections whose next query can run. Callers and connections take turns in this order.
         self._ready: dict[str, deque[CallerConnection]] = {}
-        # This lists each caller's connections whose first query is heavy. Only the first HEAVY_MAX are running.
+        # For each caller, the connections whose next query can hold many rows. Only the first HEAVY_MAX of them run.
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         self._is_due = False
         self.counts, self.sizes = FairShare(), FairShare()
-        # This counts the slices that left queries unfinished. Entries may be applied before the next slice.
+        # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
         self.interruption_count = 0
 
     @property
@@ -74,7 +74,7 @@ class QueryScheduler:
         self.sizes.add(call.caller.name, step * call.size_bytes)
 
     def add(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
-        """Queue a query. Its `steps` run when it is the turn of the call's connection."""
+        """Queue a query. `steps` computes its answer, and is advanced whenever the call's connection has its turn."""
         queue = self._queues.setdefault(call.connection, deque())
         queue.append((call, steps, is_heavy))
         self.update_counts(call, 1)
@@ -124,7 +124,7 @@ class QueryScheduler:
         self._is_due = bool(self._ready)
         if self._is_due:
             self.interruption_count += 1
-            # After a slice that overran its time, pause briefly so that payments get the event loop.
+            # If the queries ran much longer than SLICE_S, pause briefly so that payments get the event loop.
             if (over_s := self._loop.time() - end) > SLICE_S:
                 self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)
             else:
@@ -159,8 +159,8 @@ class QueryScheduler:
             call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {error}")
 
 
-# Waiting reads may together be as large as this many maximum-size messages. Reads up to _SHORT_BYTES_MAX are limited
-# only by their number.
+# All waiting reads together can be as large as _LONGEST_MAX messages of the maximum size. A read of up to
+# _SHORT_BYTES_MAX is exempt from that limit.
 _LONGEST_MAX: Final = 4
 _SHORT_BYTES_MAX: Final = 1024
 
@@ -185,12 +185,12 @@ class LinearizableReads:
         self._round: asyncio.Task[None] | None = None
         self._served: list[PendingQuery] = []
         self._now_s = clock.now_s
-        # These are the start times of the current read barrier and of the last confirmed one. The state includes every
-        # write acknowledged before `_confirmed_s`.
+        # When the current read barrier began, and when the last successful one began. This node has applied every write
+        # that was acknowledged before `_confirmed_s`.
         self._begun_s = self._confirmed_s = float("-inf")
-        # The scheduler runs reads whose barrier is confirmed. Entries applied meanwhile only make answers newer.
+        # The scheduler runs the reads once they are confirmed. A delay there is safe: it only makes an answer newer.
         self._scheduler = QueryScheduler(refusals.name, run_job)
-        # This counts read barriers. Compared with the number of reads, it shows how well reads share them.
+        # The number of read barriers so far. Each confirms the leader once for all waiting reads.
         self.round_count = 0
 
     def submit(
@@ -203,8 +203,8 @@ class LinearizableReads:
     ) -> None:
         """Run `steps` to answer the call, once this node has applied every write acknowledged before the call.
 
-        `ahead` prefetches data for `steps` and must not raise. It runs during the barrier if no other read is active.
-        `is_heavy` says that the query may hold more than LIGHT_ROWS_MAX rows.
+        `ahead` prefetches data for `steps` and must not raise. It runs during the wait if no other read is active.
+        `is_heavy` says that the query can hold more than LIGHT_ROWS_MAX rows.
         """
         if self._has_room(call):
             self._waiting.append((call, steps, is_heavy))
@@ -228,13 +228,13 @@ class LinearizableReads:
             self.submit(call, steps, is_heavy=is_heavy)
             return
         self.submit_local(call, steps, is_heavy=is_heavy)
-        # Start the next barrier early, so that a steady stream of such reads never has to wait.
+        # Confirm the state again before it gets too old, so that a steady stream of these reads never has to wait.
         if age_s > age_max_s / 2 and self._round is None:
             self._start_round()
 
     def _has_room(self, call: Call) -> bool:
         name, counts, sizes = call.caller.name, self._scheduler.counts, self._scheduler.sizes
-        # A connection with no other request in flight gets twice the limit, so that a flood cannot lock it out.
+        # Double the limit for a connection's only request, so that other connections' floods cannot lock it out.
         if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):
             call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
         elif call.size_bytes > _SHORT_BYTES_MAX and not sizes.has_room(name, call.size_bytes, self._size_bytes_max):
@@ -274,7 +274,7 @@ class LinearizableReads:
                 for call, steps, is_heavy in served:
                     self._scheduler.add(call, steps, is_heavy=is_heavy)
             case RaftError():
-                # A read changes nothing, so its outcome is never unknown: the client simply asks another node.
+                # Send the client to another node. A read changes nothing, so repeating it is always safe.
                 for call, _, _ in served:
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():

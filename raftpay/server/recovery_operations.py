@@ -1,10 +1,11 @@
 """Handlers for disaster recovery: opening a restored ledger, failing over to a standby, and catching up after a loss.
 
 An epoch is the life of a ledger between two recoveries. A recovery that may have lost payments also starts a new
-lineage. The operator then replays the lost payments and admits writes again.
+lineage, which is a new version of the ledger's history. The operator then replays the lost payments, and "admits"
+writes from gateways again.
 
-An admission is stored with its lineage, so the next loss ends it, while a lossless switchover keeps it. Gateways read
-it from the status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
+An admission is valid for one lineage, so the next loss ends it, while a lossless switchover keeps it. Gateways read it
+from the status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
 """
 
 import asyncio
@@ -59,13 +60,13 @@ _ADMITTED: Final = "recovery/admitted"
 
 
 def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | None:
-    """Return whether gateways may write: no data was ever lost, or an operator has admitted writes since the loss.
+    """Return whether gateways may write: either no data was ever lost, or an operator has allowed it since the loss.
 
-    Return None if an older release, which has no admissions, is a member or made the recovery.
+    Return None if a member, or the node that did the recovery, runs a release without this feature.
     """
     if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
         return True
-    # A loss without a recorded fork comes from an older release, whose gateways were configured with the lineage.
+    # Find the recovery that lost data. If it has no `fork`, an older release made it, which has no `admit_writes`.
     loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
     return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
 
@@ -116,7 +117,7 @@ class LossOperations:
         self._group_commit.submit(call, request, is_single=True)
 
     def replay(self, call: Call, params: ReplayRequest) -> None:
-        # A replay pays, freezes and grants on behalf of other callers, so it needs all roles, which no token has.
+        # Require all roles, because a replay pays, freezes and grants for other callers. Only a certificate has all.
         if with_current_rights(call.caller, self._ledger.access).operations != LOCAL.operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
             return
@@ -207,7 +208,7 @@ class EpochOperations:
             self._start_task(call, inheriting.claim_ledger(request.replaces), partial(self._open, call))
 
     def _pending_takeover(self) -> TakeoverPort | None:
-        """Return the object that fences the previous cluster, or None if opening this ledger replaces no cluster."""
+        """Return the object that takes the ledger over from the previous cluster, or None if no takeover is needed."""
         return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
 
     def _check_may_open(self) -> None:
@@ -223,7 +224,7 @@ class EpochOperations:
     def _restore_time(self) -> int:
         """Return the time up to which this closed ledger is complete. Later payments may be missing."""
         epoch = self._machine.epoch
-        # A standby keeps its primary's lineage, and has applied more payments since it was restored.
+        # A restored ledger is complete up to its restore time, and a standby up to the last payment that it applied.
         return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
 
     def _open(self, call: Call, is_complete: bool) -> None:
@@ -234,7 +235,7 @@ class EpochOperations:
         if epoch.successor:
             call.refuse(INVALID, _ENDED)
             return
-        # Opening is audited even on a cluster without TLS, because it decides which balances are the real ones.
+        # Write an audit event even without TLS, because opening decides which copy of the ledger is the real one.
         act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
         self._epoch_changer.change(call, check_single_request(act), self._opened_epoch(is_complete=is_complete))
 
@@ -244,7 +245,7 @@ class EpochOperations:
         if epoch.is_open or epoch.successor:
             return
         acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
-        # Admit writes automatically only if no earlier loss is still waiting for an operator's admission.
+        # Let gateways write at once, unless an earlier data loss is still waiting for an operator's approval.
         if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
             acts.append(admission_event(BY, after.lineage))
         self._epoch_changer.change_automatically(acts, after)

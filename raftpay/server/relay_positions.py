@@ -2,12 +2,12 @@
 
 A relay delivers the ledger's events to endpoints such as webhooks, and reports its progress to the cluster.
 
-1. Storing a position takes a right of its own. The key contains the caller's name, so no caller can move another's
-   position.
+1. A caller needs the right "relay" to store a position. The key contains the caller's name, so no caller can move
+   another's position.
 2. A report also renews the relay's lease on the endpoint. Another relay can take over once the lease has ended, and
    only if it has seen the last position.
 3. Reports create no ledger event. An admin's order is recorded as an audit event.
-4. A position that may not be stored is kept in the leader's memory, for a relay that restarts without its folder.
+4. If a position cannot be stored, the leader keeps it in memory. A relay that has lost its own files can resume there.
 """
 
 import time
@@ -89,7 +89,7 @@ class RelayTable:
         return {key: record for key in keys if (record := self.get(key))}
 
     def endpoints(self) -> list[EndpointInfo]:
-        """Return the state of all endpoints, except records of a revoked token that a new token has taken over."""
+        """Return the state of all endpoints, except a revoked token's endpoint that another token now serves."""
         records, access = self.records(), self._ledger.access
         revoked = {one.owner for one in records.values() if one.owner in access and not access[one.owner].role}
         served = {(one.name, one.target) for one in records.values() if one.owner not in revoked}
@@ -126,11 +126,11 @@ class RelayOperations:
     def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
         self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
         self._table, self._fence = RelayTable(replica), fence
-        # These are the positions that may not be stored in the ledger, by owner and then by setting key.
+        # The relay positions that could not be stored in the ledger, by the caller's name and then by setting key.
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
     def report(self, call: Call, request: RelayReport) -> None:
-        # Unlike a payment, a report skips the lineage check: a relay must go on after a loss, to tell its receivers.
+        # Accept a report even if the ledger has lost data since the relay connected: it must tell its receivers.
         self._group_commit.check_writable()
         owner = call.caller.recorded_name
         key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))

@@ -48,9 +48,9 @@ from raftpay.ledger.types import (
 )
 from raftpay.protocol import Operations
 
-# No valid request has more metadata pairs and conditions than this in total.
+# The most metadata pairs and conditions that a valid request can have in total.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
-# An event without metadata is always shorter than this.
+# Only an event with metadata can reach this size.
 _USUAL_EVENT_BYTES: Final = 512
 _metadata_of: Final = attrgetter("metadata")
 
@@ -65,7 +65,7 @@ def heavy_kib(stored_bytes: int, event_count: int) -> int:
 def copied_bytes(transactions: _Encoded) -> int:
     """Estimate how many bytes of metadata the transactions copy to their legs, or return 0 if that is little.
 
-    A reversal lists no legs, so it is assumed to have the maximum.
+    A reversal does not list its legs, so it is assumed to have LEGS_MAX of them.
     """
     outlines = _outlines(transactions, Transaction) if len(transactions) > _USUAL_EVENT_BYTES else []
     if max(map(len, map(_metadata_of, outlines)), default=0) <= _USUAL_EVENT_BYTES // 2:
@@ -90,10 +90,10 @@ def check_legs(transactions: _Encoded) -> None:
 
 
 def check_rows(event_count: int, successors: int) -> None:
-    """Raise TooLargeError if a request could create more than BATCH_EVENTS_MAX rows.
+    """Raise TooLargeError if a request could create more than BATCH_EVENTS_MAX rows in the ledger.
 
-    Each row can inherit metadata of the maximum size. More rows could exhaust a node's memory, and as one chain they
-    would exceed the page size that clients accept.
+    Each row can carry metadata of the maximum size, so more rows could exhaust a node's memory. If they were all
+    linked, they would also need a larger page than clients accept.
     """
     if event_count + successors > BATCH_EVENTS_MAX:
         twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
@@ -113,7 +113,7 @@ def _pairs_in(events: _Encoded, kind: type[Struct]) -> int:
     return sum(_length(one.metadata) for one in _outlines(events, kind))
 
 
-def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # Any: the struct type is made at run time.
+def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # The type is Any because it is made at run time.
     return _outline_decoder(kind)(events)
 
 
@@ -132,7 +132,7 @@ def _length(value: Raw) -> int:
     return data[0] & 0x0F if 0x80 <= data[0] <= 0x9F else 0
 
 
-# A batch whose events are this short on average cannot bloat the log, so it is not searched for overlong texts.
+# If a batch averages at most this many bytes per event, the search for overlong texts is skipped to save time.
 _SHORT_EVENT_BYTES: Final = 256
 _TEXT_LENGTHS: Final = {
     "id": ID_LENGTH_MAX,
@@ -145,9 +145,9 @@ _TEXT_LENGTHS: Final = {
 
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
-# A transfer with one of these flags needs a later command version or a special right.
+# A transfer with one of these flags needs a newer command version or a special right, so these flags are checked.
 _CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
-# Each row has a feature's flag bit, its name for messages, and the command version it needs. The newest come first.
+# The features that need a newer command version, newest first: (flag bit, name for error messages, that version).
 _FEATURES: Final = (
     *((int(flag), f"the flag {flag.name}", CARDS_VERSION) for flag in TransferFlag(CARD_FLAGS)),
     (HAS_VALUE_DATE, "a value date", CARDS_VERSION),
@@ -155,7 +155,7 @@ _FEATURES: Final = (
     (int(TransferFlag.MAKER_ONLY), "the flag MAKER_ONLY", CALLERS_VERSION),
 )
 
-# An encoded batch starts with this byte, a msgpack array of two items (tag and events). Other requests are longer.
+# The first byte of an encoded batch: the msgpack header of the array [tag, events]. Other requests have more items.
 _BATCH_HEAD: Final = 0x92
 # This maps the tags of CreateTransfers and CreateTransactions to those of RepeatTransfers and RepeatTransactions.
 _REPEAT_TAGS: Final = {2: b"\x0b", 6: b"\x0c"}
@@ -167,7 +167,7 @@ class _StrictAccount(Account, frozen=True, array_like=True, gc=False, forbid_unk
     """An Account that rejects unknown fields, for decoding what clients send.
 
     If an unknown field got into the log, today's nodes would ignore it. A later release that knows the field would then
-    replay a different history than the one that clients were told.
+    compute different results from that log than the clients were given.
     """
 
 
@@ -203,25 +203,25 @@ _NESTED: Final[dict[str, type[msgspec.Struct]]] = {"legs": Transfer, "conditions
 class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     """A validated and encoded write request, with the facts that group commit needs to schedule it."""
 
-    # This is the msgpack of a `Request`, ready to be spliced into a command.
+    # The msgpack encoding of a `Request`, which is copied into a command unchanged.
     encoded: msgspec.Raw
     size_bytes: int
-    # The request uses this many timestamps, and at least one.
+    # The number of events, at least one. Each event uses up one timestamp.
     event_count: int
-    # This is the message id of an earlier write that must take effect first. It is not written to the log.
+    # The message id of an earlier write that must take effect first. It is not written to the log.
     after: int | None = None
-    # If set, this function builds the bytes to log instead of `encoded`, given the first event's timestamp.
+    # If set, the log gets this function's result and not `encoded`. Its argument is the first event's timestamp.
     encoded_at: Callable[[int], msgspec.Raw] | None = None
     # The request needs at least this command version, because of the feature named in `feature`.
     version: int = COMMAND_VERSION_MIN
     feature: str = ""
-    # This is the caller's encoded name, which follows the events in the log and counts towards `size_bytes`.
+    # The caller's encoded name, which follows the events in the log and counts towards `size_bytes`.
     by: bytes = b""
-    # This estimates the metadata that the request stores, if that is unusually much. Otherwise it is 0.
+    # An estimate of the KiB that the request stores, if it has unusually much metadata. Otherwise 0.
     heavy_kib: int = 0
-    # The request creates at most this many extra rows, for holds that continue after a partial post or an adjustment.
+    # The most extra rows that the request can create. A partial post or an adjustment adds one for the remaining hold.
     successors: int = 0
-    # True if the request is known to store no metadata, not even metadata inherited from a target.
+    # True if the request certainly stores no metadata, not even a copy from a transfer that it settles or reverses.
     is_plain: bool = False
     # True if the request is accepted even while disks are full, using their reserved space.
     is_urgent: bool = False
@@ -253,7 +253,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
-    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
+    except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Account)) from error
     flags = HAS_METADATA * any(event.metadata for event in accounts)
     flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
@@ -273,7 +273,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     try:
         check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)
-    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
+    except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Transfer)) from error
     if (flags := _flags_of(transfers)) & CONTINUING:
         check_rows(len(transfers), successors_max(transfers))
@@ -289,7 +289,7 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
             decoded = _transactions_decoder.decode(events)
             weight = sum(event.weight for event in decoded)
             flags = _flags_of([leg for event in decoded for leg in event.legs])
-    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
+    except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         raise ProtocolError(_explain(error, events, Transaction)) from error
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
@@ -298,7 +298,7 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
     return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events), flags=flags)
 
 
-# These validate the encoded events of each operation that takes a batch. The events go into the log as they came.
+# The function that validates the encoded events, for each operation that takes a batch.
 BATCH_CHECKS: Final[dict[object, Callable[[Buffer], CheckedRequest]]] = {
     Operations.create_accounts: check_create_accounts,
     Operations.create_transfers: check_create_transfers,
@@ -307,7 +307,7 @@ BATCH_CHECKS: Final[dict[object, Callable[[Buffer], CheckedRequest]]] = {
 
 
 def _flags_of(events: Sequence[Transfer]) -> int:
-    """Return the combined flags of all events that need a later command version or a special right."""
+    """Return those flags that occur in any of the events and need a newer command version or a special right."""
     flags = 0
     for event in events:
         flags |= (
@@ -335,8 +335,7 @@ def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Bu
 
 
 def _has_overlong(events: Buffer, decoded: Sequence[Account | Transfer]) -> bool:
-    """Return whether any text is too long to log. Short invalid metadata is ignored: it is harmless and slow to
-    find."""
+    """Return whether an event or one of its texts is overlong. Metadata that is invalid but short does not count."""
     return max(map(len, _raw_list_decoder.decode(events)), default=0) > METADATA_BYTES_MAX or any(
         max(map(len, map(attrgetter(name), decoded))) > length + 1
         for name, length in _TEXT_LENGTHS.items()
@@ -359,7 +358,7 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
     A command without requests only expires holds. `version` is the newest command version that every member can apply.
     """
-    # Encode a one-byte nil in place of each request, then cut those bytes off to get the command's header.
+    # Get the command's header by encoding it with a one-byte nil for each request. Those bytes are cut off below.
     head = _encoder.encode((time, [None] * len(requests)))
     parts: list[Buffer] = [bytes((version,)), head[: len(head) - len(requests)]]
     for request in requests:

@@ -21,7 +21,7 @@ from raftpay.server.requests import BATCH_CHECKS, CheckedRequest, as_repeat, des
 from raftpay.server.write_replies import RecordReturningCall
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
-# This is the signature of Service.begin. It uses Any because each operation has its own types.
+# The signature of `Service.begin`, which starts a request. It uses Any because each operation has its own types.
 BeginRequest = Callable[[Call, Operation[Any, Any], Callable[[], Any]], None]
 
 
@@ -81,7 +81,7 @@ class RpcCall:
         """Send an error. With the code not_leader, `leader` is the address at which clients reach the leader."""
         self.is_refused = True
         if self._refused is not None:
-            # Count only the code and reason. Further parts, such as a cursor, must not become a metric's label.
+            # Count by the first two parts of the code. A third part can be a cursor, which must not be a metric label.
             self._refused["/".join(code.split("/")[:2])] += 1
         if self._on_forbidden is not None and code.startswith(FORBIDDEN):
             self._on_forbidden(self.caller, message)
@@ -122,7 +122,7 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
     """Decode the parameters. Raises ProtocolError naming the invalid one."""
     try:
         return operation.request_decoder.decode(params)
-    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
+    except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
         path, what = describe_decode_error(error)
         number, bracket, rest = path.removeprefix("[").partition("]")
         place = f"{operation.request.__struct_fields__[int(number)]}{rest}" if bracket else "params"
@@ -141,7 +141,7 @@ def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedReque
         return _check_events(data[1:], check)
     try:
         events, after = _follower_decoder.decode(data)
-    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors.
+    except (ValueError, RecursionError) as error:  # msgspec's errors are ValueErrors.
         raise ProtocolError("params: expected [events], or [events, the number of a request]") from error
     return msgspec.structs.replace(_check_events(memoryview(events), check), after=after)
 

@@ -33,24 +33,24 @@ from raftpay.wire.tls import NodeTls, client_in
 
 logger = logging.getLogger("raftpay.node")
 
-# Once this many response bytes wait for the kernel to take them, no more requests of that client are started.
+# The server stops starting a client's requests once this many bytes of responses to it wait in the write buffer.
 _UNCOUNTED_BYTES_MAX: Final = 256 * 1024
 # A decoded request that waits to be started takes about this much memory, in addition to its own bytes.
 _MESSAGE_BYTES: Final = 200
 # Once a client's responses in one loop iteration reach this size, no more of its requests are started.
 WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024
-# At most this much is encrypted and written at a time. Writing the longest reply at once would delay heartbeats.
+# The most bytes that are encrypted and written in one loop iteration. Writing more at once would delay heartbeats.
 _PIECE_BYTES: Final = 2 * 1024 * 1024
 # A client's queries are refused once its unsent responses exceed this many maximum-size messages.
 UNSENT_MESSAGES_MAX: Final = 8
-# A client that sends BULK_BYTES at once is paused, and only BULK_PER_TURN such clients resume per loop iteration.
-# Otherwise uvloop reads up to 8 MB from one connection in a row, which takes a tenth of a second.
+# Reading from a client pauses after it has sent BULK_BYTES at once. Only BULK_PER_TURN such clients resume in each loop
+# iteration. Without the pause, uvloop would read up to 8 MB from one client, blocking the loop for 0.1 s.
 BULK_BYTES: Final = 64 * 1024
 BULK_PER_TURN: Final = 4
 _TOGETHER_BYTES: Final = 32 * 1024
 # A closing connection gets this long to deliver its last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
-# Clients without a certificate must log in with a token. If more than this many are waiting, the oldest is dropped.
+# The most clients that can be waiting to log in with a token. Beyond that, the oldest is disconnected.
 UNAUTHENTICATED_MAX: Final = 256
 LOG_IN_TIMEOUT_S: Final = 3.0
 LOG_IN_BYTES_MAX: Final = 1024
@@ -70,14 +70,14 @@ class _Connection(asyncio.Protocol):
         # `connection_made` sets this before any other callback runs.
         self._transport: asyncio.Transport
         self.caller = LOCAL
-        # These bytes arrived while the caller had used up its share of loop time (wire/fair_share.py).
+        # Received bytes that are not decoded yet, because the caller has used up its share of the event loop's time.
         self._unread = b""
-        # These requests are decoded but not started, because they exceeded the limit on requests in flight.
+        # The requests that are decoded, and wait because the client has too many requests in flight.
         self._backlog: deque[RpcMessage] = deque()
-        # This counts the requests that have been started but not answered.
+        # The number of requests that have been started but not answered.
         self.in_flight = 0
         self.sent_several = False
-        # True while a request is being started. More requests may have arrived in the same read.
+        # True while a request is being started. Its response is then buffered, as more requests may follow it.
         self._is_beginning = False
         # The responses of one loop iteration are collected here and written together at its end.
         self._responses: list[bytes | memoryview] = []
@@ -88,7 +88,7 @@ class _Connection(asyncio.Protocol):
         self.last_write: Call | None = None
         # True while reading is paused because the client has just sent a large amount of data.
         self._is_throttled = False
-        # True if the slow client guard has been told that this connection holds an incomplete message.
+        # True if `SlowClientGuard` currently tracks an incomplete message of this connection.
         self._is_part_known = False
         # True once nothing more will be read, because the connection is closing or has sent invalid bytes.
         self._is_closing = False
@@ -144,7 +144,7 @@ class _Connection(asyncio.Protocol):
         if self._is_closing:
             return
         if self.caller is UNAUTHENTICATED and len(self._unread) + len(data) > LOG_IN_BYTES_MAX:
-            # Disconnect without decoding: 250 KB of tiny requests would block the loop for a tenth of a second.
+            # Disconnect without decoding, because thousands of tiny requests would block the event loop.
             self.hang_up(PROTOCOL, f"more than {LOG_IN_BYTES_MAX} bytes came before a token: log in first")
             return
         self._unread += data
@@ -161,7 +161,7 @@ class _Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_write_paused = True
         self._server.slow_clients.stopped_reading(self, self._loop.time())
-        # Defer this, because it may close the transport whose write call is running right now.
+        # Run `limit_replies` later. It can close this transport, which is in the middle of a write right now.
         self._loop.call_soon(self._server.slow_clients.limit_replies)
         self._set_reading()
 
@@ -174,7 +174,7 @@ class _Connection(asyncio.Protocol):
         self._is_closing = True
         self._backlog.clear()
         self._drop_responses()
-        self.last_write = None  # This breaks a reference cycle that would keep the buffers until the next collection.
+        self.last_write = None  # Break a reference cycle, so that the buffers are freed at once.
         self._server.forget(self)
         if not self.closed.done():
             self.closed.set_result(None)
@@ -210,7 +210,7 @@ class _Connection(asyncio.Protocol):
             turns.charge(name, begun_s)
         part_bytes = self._decoder.part_bytes + len(self._unread)
         if self._backlog:
-            # Only the first queued request can be larger than a single read, so only its size is counted.
+            # Estimate the backlog's memory. Only its first request can be large: the others arrived in a single read.
             part_bytes += _size_of(self._backlog[0]) + _MESSAGE_BYTES * len(self._backlog)
         if (part_bytes or self._is_part_known) and not self._is_closing:
             self._is_part_known = part_bytes > 0
@@ -405,7 +405,7 @@ class RpcServer:
     def admit(self, connection: _Connection) -> bool:
         """Register a new connection, and return False if the server is full.
 
-        A full server makes room by closing a connection of a caller that has more than its share.
+        A full server first tries to make room, by closing a connection of the caller that has the most.
         """
         if len(self._connections) >= self.limits.connections_max:
             counts = Counter(one.caller.name for one in self._connections)

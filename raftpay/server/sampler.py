@@ -42,9 +42,9 @@ _decoder: Final = msgspec.msgpack.Decoder(Sample)
 
 
 class SampleFile:
-    """The ring file that keeps samples across restarts. Only one thread at a time may use it.
+    """The file that keeps a node's per-second measurements across restarts. Only one thread at a time may use it.
 
-    `found` has the samples that the file contained when it was opened, oldest first.
+    `found` has the measurements that the file contained when it was opened, oldest first.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -101,7 +101,7 @@ class _ResourceUsage(NamedTuple):
 
 
 class _Totals(NamedTuple):
-    """Cumulative counters at one moment. A sample reports the differences between two such readings."""
+    """The node's cumulative counters at one moment. Rates come from the difference between two such readings."""
 
     steady_s: float
     cpu_wait_s: float | None
@@ -113,9 +113,9 @@ class _Totals(NamedTuple):
 
 
 class Sampler:
-    """Takes a sample every second until `stop` is called. Create it on the node's event loop.
+    """Measures the node once a second until `stop` is called. Create it on the node's event loop.
 
-    `refused` is the RPC server's counter of refused requests. The callbacks in `on_sample` get each new sample.
+    `refused` is the RPC server's counter of refused requests. The callbacks in `on_sample` get each new `Sample`.
     """
 
     def __init__(self, folder: Path, raft: RaftNode, service: Service, refused: Counter[str]) -> None:
@@ -126,11 +126,11 @@ class Sampler:
         self._epoch_s = time.time() - time.monotonic()
         self._totals = self._read_totals(service.reporter.status())
         self._usage = _ResourceUsage()
-        # This is the start time of the fsync that is testing the disk, or None if none is running.
+        # When the running fsync that measures an idle disk began, or None if none is running.
         self._probing_s: float | None = None
         file = SampleFile(folder)
         self._samples = _with_rising_times(file.found, self._epoch_s + time.monotonic())
-        # Each item is a sample and whether to test the disk with an fsync. The queue is bounded, as a disk may hang.
+        # Work for the writer thread: (sample, whether to time an fsync). The queue is bounded, because a disk can hang.
         self._unwritten: queue.Queue[tuple[Sample, bool] | None] = queue.Queue(SAMPLES_MAX)
         self._thread = threading.Thread(
             target=self._write_samples, args=(file,), name="raftpay indicators", daemon=True
@@ -159,7 +159,7 @@ class Sampler:
         sample = self._take(self._service.reporter.status())
         self._samples.append(sample)
         with suppress(queue.Full):
-            # The disk counts as idle with up to two fsyncs, because the count includes our own last test.
+            # Time an extra fsync only if the disk is idle. Idle allows two fsyncs, as the last extra one counts too.
             self._unwritten.put_nowait((sample, sample.fsyncs <= 2))
         for callback in self.on_sample:
             callback(sample)
@@ -193,7 +193,7 @@ class Sampler:
             commit_index=status.commit_index,
             applied_index=status.applied_index,
             commits=len(commits),
-            # The loop's clock may count whole milliseconds. Averaging the middle half evens out that rounding.
+            # Use the mean of the middle half. A median would be coarse, as the loop's clock can be rounded to 1 ms.
             commit_s=fmean(commits[len(commits) // 4 : len(commits) - len(commits) // 4]) if commits else None,
             commit_max_s=max(commits, default=None),
             events=new.events - old.events,
@@ -234,7 +234,7 @@ class Sampler:
                 round_trip_s=_median(trips),
                 round_trip_max_s=max(trips, default=None),
                 round_trip_usual_s=None if link is None else link.usual_s,
-                # The difference is negative after a reconnect, because a new connection counts from zero.
+                # Clamp at 0, because the counter starts again after a reconnect.
                 retransmits=max(0, new.retransmits.get(peer.name, 0) - old.retransmits.get(peer.name, 0)),
                 lag=None if peer.match_index is None else max(0, status.commit_index - peer.match_index),
             )
@@ -265,7 +265,7 @@ class Sampler:
 
 
 def _with_rising_times(found: Sequence[Sample], now_s: float) -> deque[Sample]:
-    """Return the samples of earlier runs with their times shifted to stay in order if the clock was set back."""
+    """Return the samples from before this start. If the clock was set back, move their times back to keep the order."""
     samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
     later_s, shift_s = now_s, 0.0
     for sample in reversed(found):

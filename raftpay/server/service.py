@@ -63,22 +63,22 @@ from raftpay.server.synchronous_backup import SynchronousBackupOperations
 from raftpay.server.tokens import TokenTracker, granted_access
 from raftpay.server.write_replies import RecordReturningCall
 
-# Most requests are limited to this size, because decoding a full message of tiny values would block the event loop.
+# The size limit for requests other than batches and lookups. Decoding a larger one could block the event loop.
 REQUEST_BYTES_MAX: Final = MIB
 
 
 class OperationHandler(NamedTuple):
     """Describes how the service carries out one operation."""
 
-    handle: Callable[["Service", Call, Any], None]  # Any: each operation has its own request type.
-    # This returns the accounts in the request that a limited caller must own.
+    handle: Callable[["Service", Call, Any], None]  # The request is Any because its type varies by operation.
+    # Returns the accounts in the request that a caller limited to an account prefix must own.
     uses: AccountsUsed
-    # For a query on the ledger, this computes the reply.
+    # Computes the reply, if the operation is a query on the ledger.
     answer: QueryFunction | None = None
-    # A guarded write needs the leader of an open ledger with the lineage that the client knows. Operations that must
-    # work on a closed ledger set this to False.
+    # If True, a write is refused unless this node leads an open ledger, and no data was lost since the ledger version
+    # that the client knows. Operations that must work on a closed ledger set this to False.
     is_guarded: bool = True
-    # True if the request may exceed REQUEST_BYTES_MAX, as batches and lookups always may.
+    # True if the request can exceed REQUEST_BYTES_MAX. Batches and lookups are exempt from that limit anyway.
     is_long: bool = False
 
 
@@ -150,7 +150,7 @@ class Service:
             self._refusals.refuse(call, error)
 
     def _loss_message(self, lineage: int) -> str:
-        """Return the error message for a client that knows `lineage`, from before the ledger was restored."""
+        """Return the error message for a client that last saw the ledger before a restore that may have lost data."""
         since = self._machine.epoch.lost_since(lineage)
         if since is None:
             lost = (
@@ -211,7 +211,7 @@ class Service:
             self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
 
     def _refuse_if_stale(self, call: Call, request: Request, *, has_passed_barrier: bool = False) -> bool:
-        """Refuse a query and return True if another cluster may have newer data and the query accepts no stale read."""
+        """Refuse a query that needs current data if another cluster may have newer data. Return whether it did."""
         # Clients send an empty lookup only to find out whether there is a leader, so it is never refused here.
         if _read_of(request) == "local" or request == LookupRequest([]):
             return False
@@ -220,14 +220,14 @@ class Service:
         return bool(why)
 
     def _answer(self, call: Call, answer: QueryFunction, request: Request, admitted: Caller) -> Iterator[None]:
-        # Check again, because the node may have learned of a successor cluster while the call was waiting.
+        # Repeat the check made on arrival, because another cluster may have taken over while the query waited.
         if self._refuse_if_stale(call, request, has_passed_barrier=True):
             return
         caller = self.tokens.current(call.caller)
         if not caller.operations:
             call.refuse(BAD_TOKEN, self.tokens.lost_access(call.caller))
             return
-        # The rights were checked on arrival, against an access list that may have been stale on a follower.
+        # Refuse if the caller's rights have changed since they were checked on arrival, as on a lagging follower.
         if caller != admitted:
             call.refuse(UNAVAILABLE, f"the rights of {caller.name} changed while the query waited; ask again")
             return
@@ -256,12 +256,12 @@ class Service:
         except NotCommitted as error:
             call.refuse(UNAVAILABLE, str(error))
         except ValueError as error:
-            # The ledger raises ValueError for a value out of range, with a message that starts with the field.
+            # The ledger raises ValueError for a value out of range. Its message starts with the name of the field.
             call.refuse(INVALID, f"query.{error}")
         else:
             if caller.accounts:
                 reply = filter_own_accounts(reply, caller.accounts)
-            # Change feed pages have no size limit: a chain cannot be split, so refusing it would block the reader.
+            # A change feed page has no size limit. Linked transfers share one page, which the reader cannot skip.
             size_bytes_max = None if isinstance(reply, ChangePage) else size_bytes
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
 
@@ -299,7 +299,7 @@ def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.Stat
 
 
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
-    """Return the handler for a query. `rows` tells how many rows a request holds in memory at most, if known."""
+    """Return the handler for a query. `rows` returns the most rows that a given request holds in memory."""
 
     def handle(service: Service, call: Call, request: Request) -> None:
         service._submit_query(answer, call, request, is_heavy=rows is None or rows(request) > LIGHT_ROWS_MAX)
@@ -307,7 +307,7 @@ def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int]
     return OperationHandler(handle, uses, answer)
 
 
-HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each operation has its own types.
+HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # The types are Any because they vary by operation.
     Operations.create_accounts: OperationHandler(
         lambda s, *a: s.writes.create_accounts(*a), account_scope.used_by_accounts
     ),

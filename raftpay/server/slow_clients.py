@@ -14,7 +14,7 @@ from raftpay.server.calls import OVERLOADED, PROTOCOL
 
 # The server checks this often for clients that have stalled for too long.
 CHECK_INTERVAL_S: Final = 1.0
-# This many connections of one caller may leave replies unread until the timeout, even beyond the memory budget.
+# A caller can always keep this many connections with unread replies until they time out, even if memory is short.
 _SLOW_READERS: Final = 2
 
 
@@ -42,21 +42,21 @@ class SlowClientGuard:
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._limits = limits
-        # This has the start time and size of each connection's incomplete message, longest stalled first.
+        # For each connection with an incomplete message: (when it began, its size). The longest stalled comes first.
         self._incomplete: dict[WatchedConnection, tuple[float, int]] = {}
         self._incomplete_bytes = 0
-        # For each connection with unread replies, this has the time when the client last read, and the bytes left then.
-        # `_unread_bytes` is their total at the last check.
+        # For each connection with unread replies: (when the client last read, the bytes left then). `_unread_bytes` is
+        # the total of unread bytes at the last check.
         self._unread: dict[WatchedConnection, tuple[float, int]] = {}
         self._unread_bytes = 0
 
     @property
     def is_exhausted(self) -> bool:
-        """Return whether unread replies exceed the budget, so that queries of slow readers should be refused."""
+        """Return whether unread replies exceed `waiting_bytes_max`. Queries of slow readers are then refused."""
         return self._unread_bytes > self._limits.waiting_bytes_max
 
     def received(self, client: WatchedConnection, part_bytes: int, *, is_new: bool, now_s: float) -> None:
-        """Record that a client's incomplete message now takes `part_bytes` of memory, and enforce the budget.
+        """Record the size of a client's incomplete message, and disconnect clients if all such messages take too much.
 
         `is_new` says that the previous message was completed, which restarts the timeout.
         """
@@ -76,7 +76,7 @@ class SlowClientGuard:
         self._unread[client] = now_s, client.unsent_bytes
 
     def limit_replies(self) -> None:
-        """Disconnect slow readers while unread replies take over half the budget. Call this when they have grown."""
+        """Disconnect slow readers while unread replies exceed half of `waiting_bytes_max`. Call this when they grow."""
         sizes = {client: client.unsent_bytes for client in self._unread}
         while sum(sizes.values()) > self._limits.waiting_bytes_max // 2:
             oldest, *others = _connections_of_top_caller(sizes)
@@ -95,7 +95,7 @@ class SlowClientGuard:
         self._unread.pop(client, None)
 
     def look(self, now_s: float) -> None:
-        """Close connections that have kept the node waiting too long."""
+        """Close the connections that have left a message incomplete, or their replies unread, for too long."""
         timeout_s = self._limits.message_timeout_s
         for client, (since_s, part_bytes) in list(self._incomplete.items()):
             if client.is_held_back:

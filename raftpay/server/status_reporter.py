@@ -55,7 +55,7 @@ class StatusReporter:
     def greet(self, call: Call, request: Greeting) -> None:
         call.connection.lineage = request.lineage
         epoch, state = self._machine.epoch, self._lifecycle.state
-        # Report the ledger as open only if that is certain: a client adopts the lineage of the first open ledger.
+        # Report the ledger as open only if that is certain, because a client sticks to the first open ledger it finds.
         is_open = epoch.is_open and state is not LedgerState.LEADERLESS and not self._lifecycle.is_empty
         call.answer(
             Welcome(

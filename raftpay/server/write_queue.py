@@ -1,14 +1,15 @@
 """The queue of writes that wait for a place in the Raft log, and the throttle that holds back expensive ones.
 
-If all queued requests fit into the next command, they all go. Otherwise callers share the space, and each caller's
-connections share its part: the one that has been given the least goes first (self-clocked fair queueing). Small
-requests can get a command of their own, so that a single payment does not wait for a large batch to be applied. No
-connection may take more of the queue than it leaves free, and no caller can fill it for the others.
+If all queued requests fit into the next command, they all go. Otherwise the callers share the space equally, and each
+caller's connections share its part equally (self-clocked fair queueing). Small requests can get a command of their own,
+so that a single payment does not wait for a large batch to be applied. One connection can take at most half of the
+queue, and no caller can fill it for the others.
 
 WriteThrottle slows down writes that cost much more than their size suggests:
 
-1. While much metadata waits to be sealed, each caller may add only a little more. A post or a reversal inherits the
-   metadata of its target, so a request needs room for the most that it could store, and is charged what it did store.
+1. While much metadata waits to be sealed (archived to disk), each caller can add only a little more. A post or a
+   reversal copies the metadata of its target. So a request needs room for the most that it could store, and is charged
+   what it did store.
 2. After a slow command, its caller's large requests wait about as long again, if other callers are writing.
 3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
 """
@@ -39,23 +40,24 @@ class QueuedWrite(Struct, eq=False):
     deadline: float
     # True if the reply has a single result code rather than one for each event.
     is_single: bool
-    # This is the request's virtual finish time in fair queueing, in bytes. Lower values go first.
+    # The request's place in the fair order (its virtual finish time, in bytes). Lower values leave the queue first.
     turn: int = 0
-    # This is the previous write of the same connection. The requests of a connection keep their order.
+    # The previous write of the same connection. The requests of a connection keep their order.
     before: Call | None = None
 
     @property
     def may_follow(self) -> bool:
-        """Return whether the write named in `after` has taken effect, or precedes this one in the leader's log.
+        """Return whether the write that this one must follow (`after`) is applied or already ahead of it in the log.
 
-        Ask when the request leaves the queue. A leader that steps down refuses all writes that it has not applied.
+        Check this when the write leaves the queue. Being ahead in the log is enough, because a leader that steps down
+        refuses all writes that it has not applied.
         """
         before = self.before
         return before is not None and before.message_id == self.request.after and not before.is_refused
 
 
 class _ConnectionUsage(Struct, gc=False):
-    """Totals of one connection's queued requests, with its caller's name and the `turn` of its last request."""
+    """The totals of one connection's queued requests. `turn` is the queue position of its latest request."""
 
     name: str
     count: int = 0
@@ -66,8 +68,8 @@ class _ConnectionUsage(Struct, gc=False):
 class WriteQueue:
     """A bounded queue of write requests that shares each log entry fairly among callers.
 
-    `event_count` is the total weight of the queued requests. A request is large if it weighs more than
-    `small_events_max`. The requests in `held` are throttled, and stay in the queue for now.
+    `event_count` is the sum of the queued requests' `weight`, which is roughly their number of events. A request is
+    large if its weight exceeds `small_events_max`. The requests in `held` are throttled, and stay in the queue for now.
     """
 
     def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
@@ -75,10 +77,10 @@ class WriteQueue:
         self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
         self._writes: deque[QueuedWrite] = deque()
         self._usage: dict[CallerConnection, _ConnectionUsage] = {}
-        # This counts, for each caller, its connections that have requests in the queue.
+        # For each caller, how many of its connections have requests in the queue.
         self._connection_counts: dict[str, int] = {}
         self.held: set[QueuedWrite] = set()
-        # This is the virtual time of fair queueing: the `turn` of the last request that left the queue.
+        # The virtual time of fair queueing: the highest `turn` of any request that has left the queue.
         self._turn = 0
         self.size_bytes = self.event_count = 0
 
@@ -128,8 +130,8 @@ class WriteQueue:
     def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """Remove and return the requests for the next command, at least one.
 
-        If not all fit, only connections with large requests are served: otherwise a single small request would leave no
-        room for a full batch.
+        If not all fit, only connections with large requests are served. Otherwise small requests could always take the
+        room that a full-size request needs.
         """
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
             return self.take_all()
@@ -153,7 +155,7 @@ class WriteQueue:
         for write in sorted(self._writes, key=_turn_of):
             request, connection = write.request, write.call.connection
             fits = request.weight <= events and request.size_bytes <= size_bytes
-            # A single request may exceed the event limit. It cannot exceed the byte limit, as any message fits.
+            # A batch's first request goes even if it exceeds the event limit. No single request exceeds the byte limit.
             may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
             if connection not in connections or not may_go or write in self.held:
                 connections.discard(connection)
@@ -177,7 +179,6 @@ class WriteQueue:
         return due
 
     def take_all(self) -> list[QueuedWrite]:
-        """Remove and return all requests."""
         writes, self._writes = list(self._writes), deque()
         self._usage.clear()
         self._connection_counts.clear()
@@ -200,7 +201,7 @@ class WriteQueue:
             self._connection_counts[usage.name] -= 1
 
 
-# Metadata is throttled once more than this waits to be sealed. It is the size of one and a half segments.
+# Writes of metadata are throttled while more than this much is in memory, waiting to be archived to disk.
 UNSEALED_BYTES_MAX: Final = 48 * MIB
 # While metadata is throttled, each caller may add this much per second.
 ALLOWANCE_BYTES: Final = MIB
@@ -209,8 +210,8 @@ _USUAL_S: Final = 0.1
 _REST_S_MAX: Final = 1.0
 # A caller counts as an active writer for this many seconds after its last write.
 _RECENT_S: Final = 2.0
-# The leader's free memory is checked for requests with at least this much metadata. It needs _RESERVE_BYTES plus
-# _COPIES times the metadata, because a follower may still be sealing the previous request.
+# A request with at least _MUCH_KIB of metadata needs free memory on the leader: _RESERVE_BYTES plus _COPIES times its
+# metadata. The margin is large because a follower may still be archiving the previous request.
 _MUCH_KIB: Final = 64
 _RESERVE_BYTES: Final = 128 * MIB
 _COPIES: Final = 8
@@ -231,12 +232,12 @@ class WriteThrottle:
     ) -> None:
         self._ledger, self._clock, self._small_events_max = ledger, clock, small_events_max
         self._memory_free_bytes = memory_free_bytes
-        # This counts the metadata bytes that each caller has added in the current second, which ends at _renewal_s.
+        # The metadata bytes that each caller has added in the current second, which ends at `_renewal_s`.
         self._spent: Counter[str] = Counter()
         self._renewal_s = 0.0
-        # This is the size of the metadata in memory after the last command, or None while sealing keeps up.
+        # The size of the metadata in memory after the last command, or None while metadata is not throttled.
         self._stored: int | None = None
-        # `_wrote_s` has the time of each caller's last write, and `_rests_s` the time until which it is throttled.
+        # By caller: `_wrote_s` is the time of its last write, and `_rests_s` the time until which it is throttled.
         self._wrote_s: dict[str, float] = {}
         self._rests_s: dict[str, float] = {}
 
@@ -275,7 +276,10 @@ class WriteThrottle:
         )
 
     def ended(self, batch: Sequence[QueuedWrite], took_s: float) -> None:
-        """Charge the callers of an applied command for its cost. `took_s` is its duration without network delay."""
+        """Throttle the callers of an applied command if it stored much metadata or was slow.
+
+        `took_s` is the command's duration without the network delay.
+        """
         now_s, ledger, before = self._clock(), self._ledger, self._stored
         self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
         grown = self._stored - before if before and self._stored else 0

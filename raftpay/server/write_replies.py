@@ -1,7 +1,7 @@
 """Adds details to the reply of a write that has been applied: transaction receipts, and the records it affected.
 
-Applying a transaction yields its receipt, except for a retry. That receipt is looked up here, in slices, because its
-rows may be on disk. Rows never change, so it does not matter what is applied meanwhile.
+Applying a new transaction yields its receipt. The receipt of a retried transaction is looked up here, in short steps,
+because its rows may be on disk. Rows never change, so it does not matter what is applied meanwhile.
 
 A client can ask for the affected records to be returned with the reply (protocol/replies.py). The write has already
 taken effect by then, so if anything goes wrong, the reply is sent without the records instead of an error.
@@ -57,7 +57,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class ReceiptCall(CallProxy):
-    """Wraps a create_transactions call, and completes the receipts in group commit's reply before sending it."""
+    """Wraps a create_transactions call. It adds the receipts of retries to the reply, and hides others' balances."""
 
     def __init__(self, call: Call, request: CheckedRequest, ledger: Ledger, reads: LinearizableReads) -> None:
         super().__init__(call)
@@ -126,7 +126,7 @@ def _joined(receipts: Sequence[bytes]) -> Raw:
     return Raw(b"".join((b"\xdc", len(receipts).to_bytes(2, "big"), *receipts)))
 
 
-# Records are returned only for requests up to these limits. The size limit also applies to the records.
+# A reply includes records only if the request is within both limits, and the records are within SIZE_BYTES_MAX.
 ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 
@@ -150,7 +150,7 @@ class RecordReturningCall(CallProxy):
     ) -> None:
         """Remember the request, and the `prefix` of the accounts that its caller may see."""
         self._request, self._prefix, self._ledger, self._reads = request, prefix, ledger, reads
-        # Read the version before the write, because it may rise right afterwards.
+        # Note whether the ledger records callers' names. Read this before the write, as an upgrade could follow it.
         self._is_signed = ledger.version_min >= CALLERS_VERSION
         self._currencies, self._records_bytes = set[str](), 0
 
@@ -202,7 +202,7 @@ class RecordReturningCall(CallProxy):
         for id_ in ids:
             yield
             (record,) = self._ledger.queries.lookup_accounts([id_])
-            # A limited caller may create the register accounts of `raftpay pay`, but may not read them.
+            # Omit accounts that the caller can create but not read, such as the internal ones of `raftpay pay`.
             items.append(self._keep(record) if record and is_shown(id_, self._prefix) else None)
         return items
 
@@ -210,7 +210,7 @@ class RecordReturningCall(CallProxy):
         self, items: list[object], events: Sequence[Transfer | Transaction], numbers: bytes
     ) -> Slices[list[object]]:
         queries, prefix, found = self._ledger.queries, self._prefix, list[object]()
-        # A repeated id gets its record only once, which limits the size of the reply.
+        # The position of each successful event that still lacks its record. A repeated id gets the record only once.
         places = {events[at].id: at for at, number in enumerate(numbers) if number in _IN_EFFECT and not items[at]}
         spent = []
         if isinstance(events[0], Transaction):

@@ -185,8 +185,8 @@ def status(settings: CliSettings, url: str, identity: Path | None) -> int:
 def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
     """Delete the backup data that is only needed for older points in time, for the cluster in the cluster.toml.
 
-    Days are counted back from the cluster's newest backup, so the last backup always stays. Sealed history stays too.
-    The command may run during the continuous backup, and may be interrupted and run again.
+    Days are counted back from the cluster's newest backup, so the last backup always stays. No transfer is deleted from
+    the ledger's history. It is safe to run this during the continuous backup, and to interrupt and repeat it.
     """
     if not DAYS.fullmatch(keep):
         raise click.BadParameter(f"found {keep!r}, expected {DAYS_FORM}", param_hint="'--keep'")
@@ -248,7 +248,7 @@ def _adopt_target(settings: CliSettings, bootstrap_id: int) -> None:
 
 
 def _behind_s(settings: CliSettings) -> dict[int, float]:
-    """Return the lag of the continuous backup for each bootstrap id, or nothing if no cluster is given or answers."""
+    """Return the lag of the continuous backup by bootstrap id, or {} if no cluster is configured or answers."""
     try:
         nodes = [node.status for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None]
     except ConfigError:

@@ -250,7 +250,7 @@ class _ReconcileArgs:
 
 
 def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) -> Iterator[str]:
-    """Yield advice on lost records of refused transfers, which only --apply can restore, not a payment file."""
+    """Explain that `count` refused ids were lost, and that only --apply can restore them, not a payment file."""
     if count:
         yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
         named = [("--identity", args.identity), ("--founding", args.founding), ("--to-index", args.to_index)]
@@ -288,7 +288,7 @@ def _stopped(path: Path, opened: ExitStack) -> _Recovered:
 
 
 def _present_ns(new: Client | Ledger) -> int:
-    """Return the new ledger's current time, or this machine's if it is a stopped node or an old release."""
+    """Return the new ledger's current time. For a stopped node or an old release, use this machine's clock."""
     if isinstance(new, Ledger):
         return max(new.time, time.time_ns())
     return new.clock().time if new.status().command_version >= SETTINGS_VERSION else time.time_ns()
@@ -335,7 +335,7 @@ def _name_the_mistakes(suspicion: str, files: ReportFiles | None) -> Iterator[st
 
 @contextmanager
 def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLedger]:
-    """Rebuild the pre-recovery ledger from data directories or from a backup target, which may hold both ledgers."""
+    """Rebuild the ledger from before the recovery, from the data directories or the backup that --old names."""
     olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
     if not any("://" in old for old in olds):
         with old_ledger_in([Path(old) for old in olds], now, to_index=args.to_index, say=say) as ledger:

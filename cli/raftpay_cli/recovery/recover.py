@@ -149,7 +149,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
             raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
     found, override = planned.found, "" if ignore_backup else "--ignore-backup"
     for check in checks:
-        # Opening a backup target can fail here only if --ignore-backup let it pass the check above.
+        # Ignore a target that cannot be opened. Without --ignore-backup, the check above has refused it already.
         with suppress(ConfigError):
             if check.reach is not BackupReach.ABSENT:
                 disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)

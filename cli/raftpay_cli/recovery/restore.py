@@ -37,10 +37,10 @@ from raftpay_cli.times import parse_time_ns
 
 
 def disarm_for(command: str, url: str, cluster_id: str, bootstrap_id: int, *, override: str) -> None:
-    """Cancel a standby's self-promotion. Call this before a recovery of the given cluster writes anything.
+    """Keep any standby from promoting itself. Call this before a recovery of the given cluster writes anything.
 
-    Raises Rejected if a standby may take over all the same, and ConfigError. `override` is the option that lets the
-    operator continue despite that risk, or "" if the operator has already given it.
+    If a standby may take over all the same, this raises Rejected, whose message suggests the option `override`. If
+    `override` is "", it only prints a warning. Also raises ConfigError.
     """
     try:
         before = ArmingRecord(open_store(url), cluster_id).cancel(command)
@@ -158,7 +158,7 @@ def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named
     """Disarm any standby, which would otherwise promote itself while all nodes are stopped for the restore."""
     disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, bootstrap_id=history.bootstrap_id)
     disarm(url, override="" if is_named else f"--founding {history.bootstrap_id:x}")
-    # The URL may point to a copy of the backup, so also try the configured target, which may be unreachable from here.
+    # `url` may be a copy of the backup, so also disarm in the configured target, if this machine can reach it.
     if config.backup is not None and config.backup.target != url:
         with suppress(ConfigError):
             disarm(config.backup.target, override="")
@@ -174,7 +174,7 @@ def _check_may_fill(config: ClusterConfig, *, would_pass_point: bool) -> None:
 
 
 def check_none_runs(addresses: Mapping[str, str]) -> None:
-    """Raise ConfigError if a node still answers. Empty local directories prove nothing, as nodes may run elsewhere."""
+    """Raise ConfigError if any of these nodes answers. It may be running on another host, with its own data."""
     listening = ask_all(addresses, is_listening)
     if running := [f"{name} ({addresses[name]})" for name, is_running in listening.items() if is_running]:
         raise ConfigError(
@@ -185,7 +185,7 @@ def check_none_runs(addresses: Mapping[str, str]) -> None:
 
 
 def _local_file(settings: CliSettings, backups: BackupRepository, folder: Path) -> str:
-    """Return the text of a cluster.toml for a local test copy. An existing file is needed only to choose a cluster."""
+    """Return the text of a cluster.toml for a local test copy. --config chooses among several clusters' backups."""
     if (folder / CONFIG_NAME).exists():
         raise ConfigError(f"{folder} has a cluster already. Name a new folder. Nothing was written")
     ids = sorted({history.cluster_id for history in backups.histories(is_whole=False)})
@@ -278,7 +278,7 @@ def where_restored(config: ClusterConfig) -> str:
 
 def advice(restored: RestoreSummary, *, is_restored: bool, is_rewound: bool = False) -> str:
     """Return the next steps after a restore. `is_rewound` means that the operator chose an earlier point in time."""
-    # The ledger time is 0 if the ledger has never had an account.
+    # `restored.time` is 0 if the ledger has never had an account.
     after = f"after {format_time(restored.time)}" if restored.time else "since the cluster began"
     missing = (
         f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "

@@ -27,7 +27,7 @@ from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
 from raftpay_cli.settings import CliSettings
 
-# A rejoin needs at least this long: the live cluster may be taking its first backup, and each node restarts.
+# The deadline for a rejoin is at least this long, to allow for the live cluster's first backup and the nodes' restarts.
 _REJOIN_DEADLINE_S_MIN: Final = 60.0
 
 
@@ -40,10 +40,11 @@ _REJOIN_DEADLINE_S_MIN: Final = 60.0
 )
 @pass_settings
 def rejoin(settings: CliSettings, identity: Path | None) -> int:
-    """Make a cluster that was replaced, or an orphaned standby, the standby of the live ledger.
+    """Make this cluster the standby of the live ledger, after it or the cluster that it followed was replaced.
 
-    Run it once, with that site's file, while all its nodes run. Each node restores the backup, moves its old data into
-    a folder aside-TIME, and goes on as a standby. Nothing is deleted. Safe to repeat; refused for the live ledger.
+    Run it once, with this cluster's file, while all its nodes run. Each node restores the backup, moves its old data
+    into a folder aside-TIME, and goes on as a standby. Nothing is deleted. It is safe to repeat, and is refused for the
+    cluster that has the live ledger.
     """
     # Import late, so that the other `standby` commands work without the server's packages.
     from raftpay.admin.rejoin import SiteRejoin, has_rejoined  # noqa: PLC0415
@@ -81,7 +82,7 @@ def _rejoin_facts(states: Mapping[str, RejoinState]) -> Iterator[tuple[str, str]
         yield f"old data of {name}", state.aside or "none"
 
 
-# A takeover needs at least this long: the primary's lease must expire, and the last log entries must be applied.
+# The deadline for a takeover is at least this long, to let the primary's lease end and its last entries be applied.
 DEADLINE_S_MIN: Final = 60.0
 
 
@@ -126,8 +127,9 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
     """Let the standby replace a cluster that is gone or cut off.
 
     The standby opens with everything that was backed up, and the first cluster is closed permanently. If the first
-    cluster has `lease_s` in its file, it stops before the standby opens. Without a lease it takes payments for as long
-    as it cannot reach the backup target, so make sure that it is down. If its backup is synchronous, nothing is lost.
+    cluster has `lease_s` in its file, it stops before the standby opens. Without a lease, the first cluster goes on
+    taking payments while it cannot reach the backup target, so make sure that it is down. If its backup is synchronous,
+    nothing is lost.
     """
     if not accept_loss and not _is_synchronous(settings):
         raise click.UsageError(
@@ -179,7 +181,7 @@ def disarm(settings: CliSettings) -> int:
 
 
 def _is_synchronous(settings: CliSettings) -> bool:
-    """Return whether this cluster's leader is known to have its ledger from a synchronous backup."""
+    """Return whether this standby's leader reports that the primary's backup is synchronous."""
     try:
         leader = settings.view(timeout_s=ANSWER_TIMEOUT_S).leader
     except ConfigError:
@@ -205,8 +207,8 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
         before.epoch.is_open
         and before.epoch.number > 1
         and not before.epoch.is_copy
-        # A rejoined standby has no [standby] section in its file, so also recognize a past switchover by the lineage,
-        # which it inherits from the other cluster.
+        # A former standby either has a [standby] section or, if it was made by `standby rejoin`, still has the lineage
+        # id of the cluster that it replaced.
         and (before.epoch.lineage != before.founding_id or settings.cluster().standby is not None)
     ):
         say("This cluster has taken over already; nothing was changed.")
@@ -220,7 +222,7 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
     with open_client(settings) as client:
         client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.mark_done("This cluster has taken over.")
-        # Read the new epoch from the leader, because other nodes may not know it yet.
+        # Ask the leader for the result of the takeover, because other nodes may not have applied it yet.
         epoch = client.opening().epoch
     emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_epoch_facts(epoch))])
     if epoch.lineage == before.epoch.lineage:
@@ -236,7 +238,7 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
 
 
 def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
-    """Return whether `raftpay recover` has rebuilt this standby, which then follows nothing but may be promoted."""
+    """Return whether this is a standby that `raftpay recover` has rebuilt. It follows nothing, but can be promoted."""
     epoch = leader.epoch
     is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
     return is_unopened and leader.following is None and bool(settings.cluster_id() and settings.cluster().standby)

@@ -36,8 +36,8 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
 
     Until then the cluster answers queries but takes no payments, and no hold expires. Unless the ledger is a test copy,
     opening it permanently closes the cluster that it was restored from. That cluster must have backed up nothing for 30
-    seconds, and its hosts must report its nodes as down; or else you must name it with --replace. Requires the role
-    admin, and is recorded in the ledger.
+    seconds. If its hosts do not confirm that its nodes are down, you must also name it with --replace. Requires the
+    role admin, and is recorded in the ledger.
     """
     named = None if replaces is None else parse_bootstrap_id(replaces)
     with open_client(settings) as client:

@@ -1,8 +1,8 @@
 """Implements an object store on an S3 bucket, by interpreting S3's replies. s3.py or the simulator sends the requests.
 
 1. An object is missing only if the reply is 404 with the code NoSuchKey. Gateways and missing buckets answer 404 too.
-2. An object is stored only after 200 or 412. A 409 asks for another upload (PutObject, If-None-Match).
-3. An empty listing counts only if S3 itself answers: the library reads any page with status 200 as an empty listing.
+2. An upload has stored the object only if the reply is 200, or 412 (it exists already). After 409 it is retried.
+3. An empty listing is confirmed by a second request, because the S3 library mistakes any web page for an empty listing.
 4. Every other reply becomes an error that tells the operator what to do.
 """
 
@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from raftpay.errors import StorageError
 
-# This object is never written, so reading it tests that the server reports a missing object as S3 does.
+# This object never exists. Reading it must give NoSuchKey, which shows that the server really speaks S3.
 _ABSENT: Final = "parts/absent"
 # An upload is retried after each of these pauses when S3 answers 409 Conflict.
 _CONFLICT_PAUSES_S: Final = (0.05, 0.2, 0.8)
@@ -22,7 +22,7 @@ _POLICY: Final = "the bucket policy in docs/operate/backups.md"
 _KEYS: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
 _REGION: Final = "Set AWS_REGION to the bucket's region"
 NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"
-# The advice for an error message is looked up by S3's error code, or else by the HTTP status.
+# The advice that is added to an error message, keyed by S3's error code or by the HTTP status.
 _ADVICE: Final[Mapping[str | int, str]] = {
     "NoSuchBucket": "Check the bucket's name, AWS_REGION and AWS_ENDPOINT_URL. raftpay does not create buckets",
     "InvalidAccessKeyId": _KEYS,
@@ -40,7 +40,7 @@ _ADVICE: Final[Mapping[str | int, str]] = {
     HTTPStatus.CONFLICT: "Other requests for the same object kept interfering. Try again",
     HTTPStatus.NOT_IMPLEMENTED: "The store must support `If-None-Match: *` on PUT: upgrade it, or use another",
 }
-# When access is denied, the error message names the permission that the request needs.
+# The permission that each kind of request needs, for the error message when access is denied.
 _NEEDS: Final = {
     "writing": "Writing needs s3:PutObject",
     "reading": "Reading needs s3:GetObject, and s3:ListBucket: without it a missing object is denied too",
@@ -74,8 +74,10 @@ class BucketRequests(Protocol):
         """Send GetObject for the first byte. Unlike HeadObject, this request returns an error code when it fails."""
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
-        """Send ListObjectsV2 from "folder/after" or just before, and yield each page as sizes keyed by
-        "folder/name"."""
+        """Send ListObjectsV2, and yield each page as a mapping from "folder/name" to the object's size.
+
+        The listing starts at the name `after` in `folder`, or slightly earlier.
+        """
 
     def delete(self, name: str) -> None: ...
 
@@ -106,10 +108,10 @@ class BucketStore:
                     return False
 
     def _put(self, name: str, data: bytes) -> None:
-        """Upload an object, and retry with or without the checksum header if the store rejects the request.
+        """Upload an object. If the store rejects the request, switch the checksum header on or off and try again.
 
-        Object Lock requires that header, and some other stores reject it. The request's signature covers the data
-        anyway.
+        S3 Object Lock requires that header, and some other stores reject it. Omitting it is safe, because the request's
+        signature also protects the data.
         """
         has_checksum = self._has_checksum
         try:

@@ -22,13 +22,14 @@ from raftpay.errors import ConfigError
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config
 
-# This timeout allows for an object of 8 MiB over a slow link.
+# A request times out after this many seconds, which is enough for an object of 8 MiB over a slow link.
 _REQUEST_TIMEOUT_S: Final = 60
 _CONNECT_TIMEOUT_S: Final = 5
-# A store may stay silent for this long. Upload time counts as silence, so large uploads have only the request timeout.
+# A request fails if the store sends nothing for this long. Large uploads are exempt, because the store sends nothing
+# while they are being transmitted.
 _READ_TIMEOUT: Final = "4s"
 _SMALL_BYTES_MAX: Final = 256 << 10
-# No retry begins later than this, so a request that hit the read timeout is retried exactly once.
+# Retries start only within this many seconds of the first attempt. That allows one retry after a read timeout of 4 s.
 _RETRY_TIMEOUT_S: Final = 6
 _RETRIES_MAX: Final = 2
 _PAGE_KEYS: Final = 1000
@@ -40,15 +41,15 @@ _ENDPOINT: Final = re.compile(
 )
 _PORT_MAX: Final = 65_535
 
-# obstore raises the same exception for several replies (404 with any body; 409 and 412), so they are told apart by its
-# message (object_store 0.14, src/client/retry.rs and src/aws/client.rs). A message that does not match is treated as an
-# error, never as "missing" or "stored".
+# This pattern extracts the HTTP status and the body from an obstore error message (object_store 0.14,
+# src/client/retry.rs and src/aws/client.rs). The exception type is not enough: it is the same for every 404, and for
+# 409 and 412. A message that does not match is treated as an error, never as "missing" or "stored".
 _REPLY: Final = re.compile(r"non-2xx status code: ((\d{3})[^:]*): ?(.*?)(?:\n\nDebug source:|\Z)", re.DOTALL)
 _NOT_DELETED: Final = re.compile(r"DeleteObjects request failed for key .* \(code: (\w+)\)")
 _NO_REGION: Final = "Received redirect without LOCATION"
 _NO_RANGE: Final = "Received non-partial response when range requested"
 _TIMED_OUT: Final = "The store did not answer in time. If it is only slow, allow it more, such as AWS_READ_TIMEOUT=30s"
-# If S3 did not reply at all, the advice is chosen by a substring of the library's error message.
+# The advice for failures without a reply from S3, keyed by a substring of obstore's error message.
 _ADVICE: Final = {
     "builder error": "If the endpoint is http://, use https://, or set AWS_ALLOW_HTTP=true if you trust the network",
     "/latest/api/token": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: this machine has no credentials of its own",
@@ -91,7 +92,7 @@ class S3Requests:
         try:
             _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})))
         except S3ReplyError as error:
-            # The range request fails on an empty object, or if the server ignores ranges. Then read the whole object.
+            # Fall back to reading the whole object if it is empty, or if the server does not support range requests.
             if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and _NO_RANGE not in str(error):
                 raise
             self.get(name)
@@ -156,9 +157,9 @@ def _check_settings(bucket: str) -> None:
 
 
 def _start(after: str) -> str:
-    """Return the start-after key for a listing: `after` itself, or a key just before it if it may name a subfolder.
+    """Return the key after which to start a listing. If `after` may name a subfolder, this is a key just before it.
 
-    obstore drops a final "/", and SeaweedFS skips a whole folder whose name is given as start-after.
+    SeaweedFS skips the whole folder if the key is a folder's name. Adding "/" would not help, because obstore drops it.
     """
     path = after.rstrip("/")
     if not path.rpartition("/")[2].isdigit():
@@ -188,7 +189,7 @@ def _failure(error: Exception) -> S3ReplyError:
         return S3ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
     if _NO_REGION in reason:
         return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
-    # A failed request for credentials is not a reply from S3, so its status says nothing about the object.
+    # Ignore the HTTP status if it was the request for credentials that failed: that reply did not come from S3.
     if (found := _REPLY.search(report)) and "/latest/api/token" not in reason:
         code, message = (_element(found[3], tag) for tag in ("Code", "Message"))
         said = ": ".join(filter(None, (found[1], code, message if code else " ".join(found[3].split()))))

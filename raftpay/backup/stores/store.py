@@ -24,11 +24,11 @@ from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.disk import RealDisk, storage_error
 
-# This folder holds unfinished files, named by their start time. `abandoned_parts` finds those that were left behind.
+# Files are written in this folder, named by their start time, until they are complete.
 _PARTS: Final = "parts"
 _PART: Final = re.compile(r"([0-9]+)-[0-9a-f]+")
 _PART_AGE_MAX_NS: Final = 86_400 * 10**9
-# `check_put_new` always tests with this one object and leaves it in place, because nodes may not be allowed to delete.
+# The object that `check_put_new` writes to test a store. It stays there, because nodes may lack the right to delete.
 _PROBE: Final = "probe/create-only"
 # `check_put_new` tests a store with this many concurrent writers of one object.
 _RIVALS: Final = 4
@@ -41,16 +41,16 @@ T = TypeVar("T")
 class ObjectStore(Protocol):
     """Stores immutable objects under names such as "folder/name" or "folder/12/345/name". Subfolders are numeric.
 
-    An object exists completely or not at all. It counts as missing only if the store itself says so; in case of doubt,
-    all methods raise StorageError. S3 fails within seconds unless much is written, but a mounted folder may hang
-    forever.
+    An object exists completely or not at all. A method reports an object as missing only if the store says so, and
+    raises StorageError in case of doubt. Calls to an unreachable S3 store fail within seconds, except for large
+    uploads. Calls to a mounted folder may hang forever.
     """
 
     def put_new(self, name: str, data: bytes) -> bool:
         """Store an object durably, unless an object with that name exists. Returns whether this call created it.
 
-        False means that the object came from another writer, or from an attempt of this call whose reply was lost; read
-        the object to find out. After an error, the object may exist all the same.
+        False is also possible if this call created the object, lost the reply, and retried. Read the object to tell who
+        wrote it. After an error, the object may or may not exist.
         """
 
     def get(self, name: str) -> bytes | None:
@@ -73,8 +73,7 @@ class ObjectStore(Protocol):
         """Raise ConfigError or StorageError if the store cannot be reached."""
 
     def identity(self) -> str:
-        """Return a value that changes if the folder is swapped, as when its volume is unmounted. A bucket
-        returns ""."""
+        """Return a value that changes if another folder appears at the path, as after an unmount. Buckets give ""."""
 
 
 class FolderStore:
@@ -136,8 +135,8 @@ class FolderStore:
         with self._mapped(f"reading {name}"), suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             with suppress(FileNotFoundError):
                 return read(file)
-            # An NFS client caches for up to a minute that a file is missing, unless its folder is opened (nfs(5),
-            # "Close-to-open cache consistency"). A leader must notice its successor's record sooner than that.
+            # The file seems to be missing, but NFS caches that answer for up to a minute, and a leader must notice a
+            # takeover sooner. Opening the folders clears the cache (nfs(5), "Close-to-open cache consistency").
             for folder in ("", *_folders(name)):
                 os.close(os.open(self._root / folder, os.O_RDONLY | os.O_DIRECTORY))
             return read(file)
@@ -161,7 +160,7 @@ class FolderStore:
     def check(self) -> None:
         with self._mapped("looking for backups"):
             if not self._root.is_dir():
-                # The folder is not created, because if its volume is unmounted, backups would fill the disk underneath.
+                # Never create the folder here. If its volume is unmounted, backups would fill the local disk instead.
                 raise ConfigError(
                     f"there is no folder {self._root}. Check the path, and that its volume is mounted. Only for a new "
                     "backup target, create it"
@@ -197,7 +196,7 @@ def _is_file(path: Path) -> bool:
 
 
 def _link(part: Path, file: Path) -> bool:
-    """Hard-link `part` as `file`, and return False if another writer was faster. A rename would overwrite instead."""
+    """Hard-link `part` as `file`, or return False if `file` exists. Unlike a rename, a link never overwrites."""
     try:
         os.link(part, file)
     except OSError as error:
@@ -240,8 +239,8 @@ def _make_folder(path: Path, root: os.stat_result) -> None:
 def _share(path: Path, root: os.stat_result) -> None:
     """Give a new file or folder the owner, group and permissions of the root folder, as far as this user can.
 
-    Backups may be unencrypted, and most folders get mode 755 by default. So the group gets its permissions only if it
-    may write to the root or the root is setgid, and others get theirs only if they may write to the root.
+    Backups may be unencrypted, so a root folder with the default mode 755 must not make them readable to all. The group
+    gets access only if the root is group-writable or setgid. Other users get access only if the root is world-writable.
     """
     fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     try:
@@ -259,7 +258,7 @@ def _share(path: Path, root: os.stat_result) -> None:
             try:
                 os.fchmod(fd, mode if stat.S_ISDIR(found.st_mode) else mode & 0o644)
             except PermissionError:
-                # systemd's RestrictSUIDSGID forbids the setgid bit. New files get their group from fchown anyway.
+                # Retry without the setgid bit, which systemd's RestrictSUIDSGID forbids. fchown sets the group anyway.
                 if stat.S_ISDIR(found.st_mode):
                     os.fchmod(fd, mode & ~stat.S_ISGID)
     finally:
@@ -272,7 +271,10 @@ def _folders(name: str) -> list[str]:
 
 
 def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple[str, int]]:
-    """Yield the path and size of each file under `top + below`, sorted, keeping `batch` names per folder in memory."""
+    """Yield the path and size of each file under `top + below` whose path sorts after `after`, in order.
+
+    At most `batch` names per folder are in memory at once.
+    """
     done = ""
     while True:
         keys = (key for key in _keys(top, below) if key > done and (key > after or _is_inside(after, key)))
@@ -286,8 +288,7 @@ def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple
             except FileNotFoundError:
                 continue  # The file has expired since the folder was listed.
             except PermissionError:
-                # Only foreign folders may be skipped. Skipping one of raftpay's numeric folders would hide a part of
-                # the backup.
+                # Skip an unreadable folder only if it is not raftpay's. Ours have numeric names and contain backups.
                 if all(folder.isdigit() for folder in key.split("/")[:-1]):
                     raise
         if batch is None or len(found) < batch:
@@ -338,13 +339,13 @@ def open_store(url: str) -> ObjectStore:
 def check_put_new(store: ObjectStore) -> None:
     """Raise ConfigError if the store lets several writers create the same object. The test leaves one small object."""
     writers = 1 if store.has(_PROBE) else _RIVALS
-    # Zero successful writers is acceptable: another node may have been faster, or the winner's reply may be lost.
+    # `created` may be 0 in a correct store: another node may have been faster, or the winner's reply may be lost.
     created = sum(parallel_map(lambda _: store.put_new(_PROBE, b"probe"), range(writers)))
     if created:
         created += store.put_new(_PROBE, b"probe")
     if created > 1:
-        # If the store failed only under concurrent writes, remove the probe object so that the next test is concurrent
-        # too.
+        # This store may overwrite only under concurrent writes. Remove the test object, because the next check uses
+        # concurrent writers only if that object is missing.
         if created <= writers:
             with suppress(StorageError):
                 store.remove(_PROBE)

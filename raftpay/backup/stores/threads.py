@@ -7,8 +7,7 @@ from contextvars import ContextVar
 from typing import Final, TypeVar
 
 _THREADS: Final = 16
-# Threads are joined in short waits, because a Ctrl-C does not end a wait if it arrives just before or on another
-# thread.
+# Threads are joined with this short timeout, because an endless wait can miss a Ctrl-C.
 _WAIT_S: Final = 0.1
 
 _Item = TypeVar("_Item")

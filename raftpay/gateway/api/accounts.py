@@ -127,7 +127,7 @@ async def change_account(call: ApiCall, body: AccountChange) -> AccountView:
 async def list_accounts(call: ApiCall, query: AccountSearch) -> PageOf[AccountView]:
     """List or search accounts.
 
-    Accounts are listed in order of creation. A token that is limited to some accounts must give their `prefix`.
+    Accounts are listed in order of creation. If your token is limited to some accounts, give their `prefix`.
     """
     if query.id:
         query.check_only_ids()

@@ -24,7 +24,7 @@ from raftpay.money.units import decimals_of
 from raftpay.payments.csv_export import GROUP_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
-# How many groups a CSV download holds in memory. Pages are large, because each costs a pass over all accounts.
+# A CSV download fetches this many account groups per query. It is large because each query scans all accounts.
 _GROUPS_PER_PAGE: Final = 8190
 
 
@@ -93,8 +93,8 @@ def _view(line: GroupTotals, decimals: int) -> GroupView:
 async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
     """Sum the accounts of a prefix, now or at a past time.
 
-    All pages show the same instant. A date in `at` means the end of that day. A token that is limited to some accounts
-    must give their `prefix`. If no account matches, there are no items.
+    All pages show the same instant. A date in `at` means the end of that day. If your token is limited to some
+    accounts, give their `prefix`. If no account matches, there are no items.
     """
     ledger_query, finality = await query.query(call, query.limit, query.cursor)
     sheet = await call.client.balances(ledger_query)

@@ -64,7 +64,7 @@ async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
         opened = await call.client.create_accounts([account_of(item.fields()) for item in body.accounts])
         accounts = _results(body.accounts, opened)
     if body.transfers:
-        # Pass `sent_before` once accounts were sent, so that no error claims that the whole request had no effect.
+        # If accounts were created above, `sent_before` keeps an error from claiming that the batch had no effect.
         events = [transfer_of(item.fields()) for item in body.transfers]
         transfers = _results(body.transfers, await call.client.create_transfers(events, sent_before=bool(accounts)))
         for item, event in zip(transfers, events, strict=True):

@@ -23,7 +23,7 @@ _EVENT_STREAM: Final = "text/event-stream"
 _STREAM_PATH: Final = "/v1/changes/stream"
 # An idle event stream gets a keep-alive after this time, because proxies close connections that stay silent.
 _SILENCE_S_MAX: Final = 10.0
-# A long poll sends its headers after this time, to keep proxies waiting. Until then an error can still set the status.
+# A long poll sends its headers after this time, so that proxies do not time out. Later errors cannot set the status.
 _POLL_SILENCE_S_MAX: Final = 50.0
 
 After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
@@ -59,8 +59,8 @@ async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
     """Read the ledger's events in order.
 
     A page never ends inside a transaction, so it may exceed `limit`. A cursor from before a restore gives 410, with
-    `rewind_to` and `sequence`. With `rewinds`, only the cursor of a lost event gives 410. A wait may end early with no
-    items if the operator has limited waits, or if the gateway is stopping.
+    `rewind_to` and `sequence`. With `rewinds`, that happens only if the restore lost the cursor's event. The reply may
+    come empty before `wait` is over, if the operator has set a lower limit or the gateway is stopping.
     """
     wait_s = min(query.wait, call.limits.wait_s_max)
     ends_s = asyncio.get_running_loop().time() + wait_s
@@ -98,9 +98,9 @@ async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) 
 async def stream_changes(call: ApiCall, query: StreamParams) -> web.StreamResponse:
     """Follow the ledger's events as server-sent events.
 
-    Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error
-    ends the stream with an event `problem`: connect again with your last id, or with its `rewind_to` if it has one.
-    With `Accept: text/event-stream`, an outage at the start is such an event too, and not a status.
+    Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error ends
+    the stream with an event `problem`: connect again with your last id, or with the problem's `rewind_to` if it has
+    one. With `Accept: text/event-stream`, an outage while you connect also gives 200 and a `problem` event.
     """
     after = call.request.headers.get("Last-Event-ID") or query.after
     if after == "end":
@@ -123,7 +123,7 @@ def try_outage_event(request: web.BaseRequest, path: str, found: Problem) -> web
     is_stream = (request.method, path) == ("GET", _STREAM_PATH) and _EVENT_STREAM in request.headers.get("Accept", "")
     if not is_stream or found.status < 500 or found.retry != "same_id":
         return None
-    # Repeat the reader's last id. By the HTML standard, a first event without an id would clear it.
+    # Send the reader's last event id back. Otherwise a browser would forget it, as the HTML standard requires.
     last = request.headers.get("Last-Event-ID", "")
     kept = b"id: %b\n" % last.encode() if re.fullmatch("[!-~]+", last) else b""
     return web.Response(body=kept + _problem_frame(found), headers={"Content-Type": _EVENT_STREAM, **HEADERS})
@@ -144,7 +144,7 @@ async def _frames(call: ApiCall, events: EncodedPage, *, internal: bool) -> byte
 async def _send(call: ApiCall, first: EncodedPage, pages: AsyncIterator[EncodedPage], *, internal: bool) -> None:
     clock = asyncio.get_running_loop().time
     try:
-        # Send the cursor as a bare id, so that the reader knows where to resume even if no event comes.
+        # End with an `id:` line that has no data, so that the reader learns its cursor even if no event comes.
         await call.write(b"%bid: %b\n\n" % (await _frames(call, first, internal=internal), first.cursor.encode()))
         sent_at = clock()
         async for events in pages:

@@ -105,7 +105,7 @@ def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
 
 
 def _is_admitted(epoch: EpochInfo, call: ApiCall) -> bool:
-    """Return whether this gateway would forward a write that has no Raftpay-Lineage header to this ledger."""
+    """Return whether the operator has allowed writes through this gateway since the ledger's last loss of data."""
     return epoch.lineage == call.admitted_lineage or bool(epoch.lineage and epoch.is_admitted)
 
 

@@ -22,7 +22,7 @@ from raftpay.money.units import decimals_of
 from raftpay.payments.csv_export import encode_csv, line_cells, line_columns
 from raftpay.payments.iso20022.camt import camt053
 
-# A statement cursor holds the time of the last line, the opening, closing and running balance, and the ledger's cursor.
+# A statement's cursor is five fields: its end time, opening, closing and running balance, and the ledger's cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
 
 
@@ -73,7 +73,7 @@ async def _period(call: ApiCall, query: StatementParams | StatementFileParams) -
 async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
     """Get a page of an account's statement.
 
-    The first page fixes the closing balance: later transfers are not part of the statement.
+    The closing balance is determined when you get the first page. Later transfers are not part of the statement.
     """
     if query.by == "value" and query.newest_first:
         raise problem("field", "newest_first: a statement by value date begins with the oldest", field="newest_first")
@@ -102,7 +102,8 @@ async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
         )
     following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
     decimals = decimals_of(account.currency, units)
-    # Only the first page says whether it is final. Later pages show its state, which may predate a period close.
+    # Only the first page reports `is_final`. A period that is closed while the caller pages must not make figures that
+    # were read earlier look final.
     verdict = (None, "") if query.cursor else finality
     return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following, *verdict)
 

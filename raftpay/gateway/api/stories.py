@@ -29,8 +29,8 @@ class Story(Struct):
 async def get_story(call: ApiCall) -> Story:
     """Get a payment from its hold to its refunds, or why it was declined.
 
-    The id may be that of any step of the payment, or of a declined transaction. The ledger remembers a refusal only if
-    the refusal has used up the id.
+    Give the id of the payment's hold, capture, refund or any other part, or of a declined transaction. A refusal is
+    found only if it has used up its id.
     """
     try:
         records = await call.client.related_transfers(call.id)

@@ -150,7 +150,7 @@ def period_of(since: str, until: str) -> Period:
 
 
 def correct_advice(refusal: Problem, sent: Transfer) -> None:
-    """Advise a new id if a partial capture exceeded its hold.
+    """Change the retry advice to `new_id` if a partial capture was refused for exceeding its hold.
 
     That refusal uses up the id, because a delayed duplicate could otherwise succeed after the hold is raised.
     """
@@ -159,8 +159,7 @@ def correct_advice(refusal: Problem, sent: Transfer) -> None:
 
 
 def as_first_reply(view: TransferView) -> TransferView:
-    """Reset `refunded` in the view, so that a retried request gets the same reply as the first despite later
-    refunds."""
+    """Reset `refunded` to zero, so that a retry gets the same reply as the first request, even after a refund."""
     view.refunded = view.refunded and "0"
     return view
 
@@ -196,7 +195,7 @@ async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferV
 async def get_transfer(call: ApiCall) -> TransferView:
     """Get a transfer or a hold.
 
-    A 404 does not prove that an earlier request has failed. Only sending that request again settles it.
+    A 404 does not prove that an earlier request has failed. To find out for certain, send that request again.
     """
     return await record_view(
         call, TransferView.of, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
@@ -208,7 +207,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
     """Send a transfer back, whole or in part.
 
     The flag `take_rest`, instead of an amount, reverses what earlier reversals have left. The flag `forced` reverses
-    even if the payee has no funds. For a captured hold, give the id of its post.
+    even if the payee has no funds. To refund a captured hold, give the id of the capture and not that of the hold.
     """
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
 
@@ -217,7 +216,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
 async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
     """Pay out an account's balance.
 
-    Money that holds reserve stays in the account, and the overdraft is never drawn, so the amount may be 0.
+    Money that is reserved by holds stays in the account, and the overdraft is never drawn, so the amount may be 0.
     """
     return await _make(call, transfer_of(body.fields(id=key, debit_account=call.id), TransferFlag.TAKE_REST))
 
