@@ -129,8 +129,8 @@ def add(
 ) -> int:
     """Give NAME, a person or a program, a role, and print its token. The token is not stored anywhere else.
 
-    A refused command prints no token. After exit code 5 the token is printed, but may not be valid: try it. A name can
-    be used only once. The token's file needs nodes-ca.crt beside it:
+    A refused command prints no token. Exit code 5 means that the outcome is unknown: the token is printed, so try it to
+    see whether it is valid. A name can be used only once. The token's file needs nodes-ca.crt beside it:
 
     \b
     raftpay access add shop --role payer --output tls/shop.token
@@ -159,7 +159,7 @@ def add(
             output.unlink()
         raise
     except BaseException:
-        # Print the token although the outcome is unknown: it may be valid, and its name cannot be used again.
+        # The grant may have succeeded, so print the token. Otherwise it is lost, and the name cannot be reused.
         if output is None:
             emit(value, is_json=settings.is_json, table=lambda: [token])
         raise
@@ -210,7 +210,10 @@ def _probe_stdout() -> OSError | None:
 
 
 def _write_token_file(path: Path, token: str) -> None:
-    """Save the token in a new file that only its owner can read. Do this before granting it, so it cannot get lost."""
+    """Save the token in a new file that only its owner can read.
+
+    Call this before granting access, so that a failed write cannot lose a valid token.
+    """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         inherit_owner(descriptor, path.parent)
@@ -278,8 +281,8 @@ def audit(settings: CliSettings, begin: str | None, end: str | None, limit: int,
 
         def within(query: AccountQuery) -> Iterator[AuditRow]:
             entries = map(_audit_row, client.iter_account_transfers(query))
-            # Filter by time here, not in the query: events that `raftpay reconcile --apply` has replayed keep their
-            # original time, which is older than their position in the ledger.
+            # Filter by time here, not in the query. The query goes by the time at which an event entered the ledger,
+            # but an event replayed by `raftpay reconcile --apply` happened earlier than that.
             return (entry for entry in entries if time_range.first <= entry.timestamp <= time_range.last)
 
         entries, has_more = fetch_up_to(within, AccountQuery(AUDIT_ACCOUNT, newest_first=True), limit)

@@ -66,7 +66,7 @@ def ca(settings: CliSettings, replace: bool, drop_old: bool) -> int:
 @days_option
 @pass_settings
 def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
-    """Create the certificate of each node NAME of the cluster.toml. It is tied to the name, not the address."""
+    """Create a certificate for each node NAME of the cluster.toml. It is tied to the node's name, not its address."""
     config, folder = settings.cluster(), _tls(settings).folder
     for name in names:
         config.node(name)
@@ -184,7 +184,7 @@ def _days_left(one: CertificateFile) -> int:
 
 
 def _refresh_hosts(settings: CliSettings) -> None:
-    """Update the certificate copies in the per-host folders of `raftpay init`, so no new host gets outdated CAs."""
+    """Update the certificates in the host folders that `raftpay init` made, so that none has outdated CAs."""
     config, folder = settings.cluster(), _tls(settings).folder
     hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
     changed = [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]

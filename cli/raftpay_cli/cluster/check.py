@@ -130,20 +130,20 @@ DIGEST_SHOWN: int = 16
 def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     """Check that the ledger balances on every node, and is the same on all of them.
 
-    Every node sums its own accounts; then the digests of their whole states are compared at the same applied index,
-    waiting for one up to --deadline. Exits with 1 on any difference. Nodes that do not answer are named and left out;
-    if only one answers there is nothing to compare, and the exit code is 4.
+    Every node sums its own accounts. Then the digests of the nodes' whole states are compared at the same applied
+    index; the command waits up to --deadline for the nodes to reach one. Exits with 1 on any difference. Nodes that do
+    not answer are named and left out. If only one answers there is nothing to compare, and the exit code is 4.
 
-    --deep also reads the data directories on this machine. It checks each sealed segment against its digest and the
-    one before, recomputes all balances, checks the targets of posts, voids and reversals, and looks for repeated ids.
-    It then rebuilds the ledger from snapshot and journal, and compares it with the sealed rows, the other directories
-    and the running node. That takes as much memory as a node. Nothing on disk changes, but a stopped node cannot start
-    meanwhile. If no directory is on this machine, the exit code is 4.
+    --deep also reads the data directories on this machine. It checks each sealed history segment against its digest and
+    the previous segment. It recomputes all balances, checks the targets of posts, voids and reversals, and looks for
+    repeated ids. It then rebuilds the ledger from snapshot and journal, and compares it with the sealed rows, the other
+    directories and the running node. That takes as much memory as a node. Nothing on disk changes, but a stopped node
+    cannot start meanwhile. If no directory is on this machine, the exit code is 4.
 
-    Recent entries that are in only one journal are compared with nothing, so give the directories of all nodes. Entries
-    that may be uncommitted are replayed too: a node that was stopped while fetching history, with a segment's worth of
-    them, may report a false difference. History forged identically on all disks passes; `raftpay drill restore --live`
-    compares the ledger with its backup.
+    Give the directories of all nodes, because recent entries that are in only one journal cannot be compared. Entries
+    that may be uncommitted are replayed too. So a node may show a false difference if it was stopped while fetching
+    history, and has a segment's worth of such entries. History that was forged identically on all disks passes this
+    check; `raftpay drill restore --live` compares the ledger with its backup.
     """
     if data and not deep:
         raise click.UsageError("--data goes with --deep: it names the directories to read")
@@ -170,7 +170,7 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
 
 
 def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
-    """Fetch the decimals of custom currencies with a local read, so that the check works without a leader."""
+    """Fetch the number of decimals of each custom currency. The read is local, so that it works without a leader."""
     with Client([node.address for node in outcome.nodes], certificate=settings.certificate(), read="local") as client:
         return client.units()
 
@@ -182,7 +182,7 @@ def _check_history(directories: dict[str, Path], outcome: ClusterCheck | None) -
 
     if outcome is None:
         for path in directories.values():
-            # A path that is not a data directory is a usage error. A damaged directory is reported by the check itself.
+            # Raise now if a path is no data directory at all. Ignore damage here, because the check below reports it.
             with suppress(CorruptionError, FormatVersionError):
                 read_identity(path)
     running = None if outcome is None else deep_check.StateDigests(outcome.index, outcome.digests)
@@ -251,8 +251,7 @@ def _totals_table(outcome: ClusterCheck) -> Table:
 
 def _digest_table(outcome: ClusterCheck) -> Table:
     shown = table("node", "digest", "")
-    # Treat the most common digest as correct. In a tie the choice is arbitrary, since digests cannot say which is
-    # right.
+    # Mark the most common digest as "ok". A tie is broken arbitrarily, as nothing shows which node is right.
     usual = max(outcome.digests.values(), key=list(outcome.digests.values()).count)
     for node in outcome.nodes:
         if node.problem is not None:

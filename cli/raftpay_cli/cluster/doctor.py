@@ -114,8 +114,10 @@ def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], D
 
 
 def _examine_until_settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
-    """Examine the cluster until any missing node is back or has become a finding, so it is never called healthy
-    early."""
+    """Examine the cluster until each missing node is back, or has been gone long enough to count as a finding.
+
+    A single look could call the cluster healthy although a node has just died.
+    """
     deadline_s = time.monotonic() + settings.deadline_s
     examinations = _examinations(settings)
     nodes, diagnosis = next(examinations)

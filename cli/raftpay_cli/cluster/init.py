@@ -93,7 +93,7 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
     HOST is a name, an IPv4 or an IPv6 address. A node given by name listens on IPv4: for IPv6, change `peer_listen` and
     `client_listen` to [::]. Copy each folder to its host, run its install.sh there, then run `raftpay found`.
 
-    A standby gets the first cluster's id, CAs, operator, backup and limits, so that every client can use it as it is.
+    A standby gets its primary's id, CAs, operator, backup and limits, so that clients can use it without changes.
 
     \b
     raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3 --backup s3://pay-backup/pay \\

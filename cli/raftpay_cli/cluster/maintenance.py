@@ -1,7 +1,7 @@
 """The commands for planned work on a cluster: `raftpay maintenance` and `raftpay upgrade`.
 
 `maintenance` pauses all automatic recovery (replacement by spares, and self-promotion of a standby). `upgrade finish`
-finalizes an upgrade that was held so that it could be rolled back.
+switches an upgraded cluster to the new format, if the operator had delayed that switch to allow a rollback.
 """
 
 import re
@@ -21,8 +21,8 @@ from raftpay_cli.output import emit, format_time_s, is_confirmed, say
 from raftpay_cli.settings import CliSettings
 
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-# How long to wait for the cluster's clock. It is short, because the nodes may be stopped already, with a standby about
-# to take over.
+# How long to wait for the cluster to tell its time. The wait is short, because the nodes may be stopped already, and
+# the pause must then be recorded before the standby takes over.
 _CLOCK_WAIT_S: Final = 1.0
 
 
@@ -36,8 +36,8 @@ def maintenance(settings: CliSettings, length: str | None, reason: str, end: boo
 
     Payments continue. The pause ends by itself, and a new pause replaces an earlier one. Begin it before you stop
     nodes, using the cluster file of the cluster that takes payments. The pause is recorded in that cluster, which
-    requires the role admin, and in the backup target. If all nodes are stopped already, only the standby is held back,
-    and the time is counted from this machine's clock.
+    requires the role admin, and in the backup target. If all nodes are stopped already, the pause applies only to the
+    standby, and its end is computed from this machine's clock.
 
     \b
     raftpay maintenance --for 2h --reason "new kernel"
@@ -81,7 +81,7 @@ def _now_ns(settings: CliSettings) -> int:
 
 
 def _record_in_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
-    """Record the pause in the backup target, where a standby reads it. Return whether it was, and any error text."""
+    """Record the pause in the backup target, where a standby reads it. Return a success flag and any error text."""
     if settings.given_addresses and settings.config is None:
         say("Without --config the backup target is not told: a standby learns of this only through the log.")
         return False, ""
@@ -99,8 +99,7 @@ def _record_in_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
 
 
 def _record_in_cluster(settings: CliSettings, seconds: int, reason: str, *, in_target: bool) -> bool:
-    """Record the pause in the cluster, and return whether it was. A running cluster needs it to hold back its
-    spares."""
+    """Record the pause in the cluster, so that no spare replaces a voter. Return False if no open ledger answers."""
     if in_target:
         say("The backup target has recorded it.")
         statuses = [node.status for node in settings.view(timeout_s=2.0).nodes if not node.is_down]
@@ -142,8 +141,7 @@ def finish(settings: CliSettings, yes: bool) -> int:
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             before, version = version, client.finish_upgrade()
-            # A leader that runs an older release reports success with the newest version it knows, so check for a
-            # change.
+            # A leader on an older release reports success without changing the version, so compare the versions.
             if version == before:
                 raise Rejected(
                     f"the cluster still has command version {version}, because its leader runs an older release: "

@@ -21,7 +21,7 @@ from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, say, styled_word, table
 from raftpay_cli.settings import CliSettings
 
-# Import these lazily, because only `member replace` needs the server's packages.
+# `member replace` imports this module only when it runs, because no other command needs the server's packages.
 if TYPE_CHECKING:
     from raftpay.admin.cluster_files import NewHost, ReplacementNode
 
@@ -61,8 +61,8 @@ def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spa
     in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
     spare = spare or (in_file is not None and in_file.spare)
     with open_client(settings) as client:
-        # Record the zone in the cluster, because the other hosts' files may have no section for this node. An older
-        # cluster cannot record zones.
+        # Pass on the zone from our file, because the other hosts' files may not list this node. Skip that if the
+        # cluster is too old to record zones.
         if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
             zone = zone or in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
@@ -194,7 +194,7 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
     )
     for one in found.members:
         reached = styled_word("yes" if one.connected else "no")
-        # The leader assumes a match index of 1 until a member has answered, so that value means "unknown".
+        # The leader assumes a match index of 1 until a member answers, so show no index for such a member.
         is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
         log_up_to = "" if is_unknown else f"{one.match_index:,}"
         shown.add_row(one.name, one.peer, one.client, _member_role(one, found), reached, log_up_to)

@@ -14,7 +14,8 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import print_error
 from raftpay_cli.settings import CliSettings
 
-# Process supervisors call `ready` and `live` constantly. To keep those fast, the other commands import lazily.
+# Process supervisors run `ready` and `live` very often. To keep those fast, `run` and `rebuild` import what they need
+# inside their functions.
 
 
 @click.group(cls=CliGroup)
@@ -38,10 +39,10 @@ def run(
     nothing. SIGHUP reloads the certificates. A node whose data directory is deleted, replaced or unmounted stops with
     exit code 3.
     """
-    # Ignore these signals until the node installs its handlers, because the imports below take a while.
+    # The imports below take a while. Ignore these signals until the node has its handlers, or they would kill it.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    # numpy would start a thread per core for matrix operations, which a node never performs.
+    # Keep numpy from starting a thread per core for matrix operations, which a node never performs.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from raftpay.local.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
     from raftpay.server.process import run_node_process  # noqa: PLC0415
@@ -75,8 +76,8 @@ def ready(settings: CliSettings, name: str) -> int:
 def live(settings: CliSettings, name: str) -> int:
     """Wait until a node answers at all, with or without a leader. If it does not answer, a restart may help.
 
-    Exits with 0 once the node answers, or with 3 after --deadline. The command needs no valid certificate, and with
-    --address no valid cluster.toml, because a running node does not need them either.
+    Exits with 0 once the node answers, or with 3 after --deadline. The command works without a valid certificate, and
+    with --address also without a valid cluster.toml, because a node keeps running when those files break.
     """
     try:
         address, certificate = _target(settings, name)
@@ -88,7 +89,7 @@ def live(settings: CliSettings, name: str) -> int:
 
 
 def _target(settings: CliSettings, name: str) -> tuple[str, Path | None]:
-    """Return the node's address and the certificate for probing it, preferring its own to another node's."""
+    """Return the node's address, and the certificate to probe it with. Prefer that node's own to another node's."""
     config = settings.cluster()
     address = config.node(name).client
     if settings.given_addresses:

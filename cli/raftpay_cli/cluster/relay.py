@@ -32,8 +32,10 @@ class RelayGroup(DefaultCommandGroup):
     default_command = "run"
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments, allowing global options first, and a relay file that has the same name as a
-        subcommand."""
+        """Parse the arguments, allowing global options before the subcommand or file.
+
+        If the first argument names both a subcommand and a valid relay file, run that file.
+        """
         sizes = {one.opts[0]: 1 if getattr(one, "is_flag", False) else 2 for one in self.params}
         at = 0
         while at < len(args) and args[at].partition("=")[0] in sizes:
@@ -76,10 +78,10 @@ def _client(settings: CliSettings) -> AsyncClient:
 def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool, log_format: str) -> int:
     """Run a relay for the endpoints in FILE.
 
-    It needs the role `reader`, and retries for ever. If its token was added `--with relay`, the cluster keeps its
-    positions, and a second relay with the same file and token stands by. SIGHUP reloads secrets and certificates.
-    SIGTERM or Ctrl-C stops it once the requests in flight are answered. It exits with 1 if its token is refused, or if
-    no endpoint can go on after a restore.
+    The relay needs the role `reader`, and retries for ever. If its token was added `--with relay`, the cluster stores
+    each endpoint's position, and a second relay with the same file and token waits to take over. SIGHUP reloads secrets
+    and certificates. SIGTERM or Ctrl-C stops the relay once the requests in flight are answered. It exits with 1 if its
+    token is refused, or if no endpoint can go on after a restore.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     configured = endpoints.load(file)
@@ -194,8 +196,8 @@ def resume(settings: CliSettings, endpoint: str) -> int:
 def forget(settings: CliSettings, endpoint: str) -> int:
     """Remove a retired endpoint from the cluster.
 
-    The cluster forgets the endpoint's position. A relay that has no copy of the position in its folder would begin at
-    `after` again.
+    The cluster forgets how far the endpoint has got. If a relay serves the endpoint again and has no copy of that
+    position in its folder, it starts over at the endpoint's `after` setting.
     """
     return _steer(settings, SteerRelayRequest("forget", endpoint), "is forgotten")
 
@@ -207,7 +209,8 @@ def forget(settings: CliSettings, endpoint: str) -> int:
 def test(settings: CliSettings, file: Path, endpoint: str) -> int:
     """Send a `relay.test` event to an endpoint of FILE.
 
-    It needs no cluster, and moves no position. Exits with 1 if the event is not confirmed.
+    The command needs no cluster, and does not change the endpoint's position. Exits with 1 if the endpoint does not
+    confirm the event.
     """
     configured = endpoints.load(file)
     names = [name for name in configured.by_name if endpoint in (name, name.partition(".")[2])]

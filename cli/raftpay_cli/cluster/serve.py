@@ -69,10 +69,10 @@ def serve(
 ) -> int:
     """Serve the HTTP API under /v1, its description at /docs, and the dashboard at /.
 
-    The gateway has no state and no rights: callers send bearer tokens, and the nodes judge them. Of the cluster's
-    certificates it needs only nodes-ca.crt (`--certificate PATH/nodes-ca.crt`). A cluster without TLS has no tokens,
-    and is served on loopback only. Run as many gateways as you like. SIGTERM or Ctrl-C stops it once the requests
-    in progress have their answers. SIGHUP reloads --tls-cert and --tls-key.
+    The gateway keeps no state and has no rights of its own: callers send bearer tokens, and the nodes check them. Of
+    the cluster's certificates it needs only nodes-ca.crt (`--certificate PATH/nodes-ca.crt`). A cluster without TLS has
+    no tokens, and is served on loopback only. Run as many gateways as you like. SIGTERM or Ctrl-C stops the gateway
+    once the requests in progress are answered. SIGHUP reloads --tls-cert and --tls-key.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     prefix, proxies = check_prefix(path_prefix), [*map(check_network, trusted_proxy)]

@@ -41,10 +41,10 @@ DRILL_WARNING_S: Final = 365 * 86_400
 def status(settings: CliSettings, watch: bool) -> int:
     """Show every node: role, term, committed and applied index, lag, up or down.
 
-    The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, an
-    open ledger cannot take payments, or another cluster has taken over; with 1 if the backup has been stalled for 30
-    seconds or is damaged; otherwise with 0, even if a minority of the nodes is down, or the ledger is yet to be opened.
-    It prints all findings of `raftpay doctor`, which exits with 1 on any of them.
+    The list of members comes from the nodes, not from the cluster file. Exits with 3 if there is no leader, an open
+    ledger cannot take payments, or another cluster has taken over. Exits with 1 if the backup has been stalled for 30
+    seconds or is damaged. Otherwise exits with 0, even if a minority of the nodes is down, or the ledger is yet to be
+    opened. The command also prints all findings of `raftpay doctor`; use `doctor` to get exit code 1 on any finding.
     """
     if watch:
         if settings.is_json:
@@ -103,7 +103,7 @@ def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:
 def _lag(status: NodeStatus, view: ClusterSurvey) -> int:
     """Return how many log entries this node has not applied, out of those that any node knows to be committed."""
     committed = max(node.status.commit_index for node in view.nodes if node.status is not None)
-    # Nodes answer at different moments, so a node may have applied more than the highest commit index we saw.
+    # Never go below 0: nodes answer at different moments, so this one may be ahead of every commit index we saw.
     return max(0, committed - status.applied_index)
 
 
@@ -158,7 +158,7 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
         )
         yield Text(message, style="dim")
     holders = sorted({name for node in view.nodes if node.status for name in node.status.upgrade_held_by})
-    # A leader that runs the old release does not report the held upgrade as a finding, so mention it here.
+    # Mention a held upgrade here only if it is no finding, as happens when the leader still runs the old release.
     if holders and not (view.leader and view.leader.upgrade_held_by):
         yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
     if view.leader and view.leader.is_synchronous and view.leader.epoch.is_open:
@@ -213,8 +213,7 @@ def _restore_drill_notes(settings: CliSettings, view: ClusterSurvey) -> Iterator
 
 
 def _clock_offsets(view: ClusterSurvey) -> dict[str, float]:
-    """Return how many seconds each node's clock is ahead of the cluster's time, preferring the leader's
-    measurements."""
+    """Return how many seconds each node's clock is ahead of the cluster's time, as measured by the leader if any."""
     found = {node.name: node.status.clock_offset_s for node in view.nodes if node.status is not None}
     if view.leader is not None:
         found |= {peer.name: peer.clock_offset_s for peer in view.leader.peers}

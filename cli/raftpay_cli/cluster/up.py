@@ -129,7 +129,7 @@ def down(settings: CliSettings, data: Path | None) -> int:
 
 
 def _check_not_running(directory: Path) -> None:
-    """Raise a helpful error early if a cluster already runs in the directory. The directory lock is the real guard."""
+    """Fail early with a helpful error if a cluster runs in the directory. The directory's lock covers any race."""
     try:
         send(directory, ControlRequest("list"))
     except LocalClusterError:
@@ -222,7 +222,7 @@ def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str], we
         try:
             answer = send(cluster.directory, ControlRequest("ready"))
         except LocalClusterError:
-            # The child is not listening yet, or is exiting. It has its own startup deadline, so this loop always ends.
+            # The child is not listening yet, or is exiting. It exits if its start takes too long, so this loop ends.
             time.sleep(_POLL_S)
             continue
         if died := [node for node in answer.nodes if node.state == NodeState.DIED]:

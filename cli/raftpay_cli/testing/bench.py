@@ -133,7 +133,7 @@ def _digits(value: float | None) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-# Each payer may need a connection, and the exact timers that --rate uses allow only 1,024 open files in all.
+# Each payer may need its own connection, and --rate runs on select(), which handles only 1,024 open files.
 _PAYERS_MAX: Final = 500
 # Roughly how much disk space one transfer takes, including history, ids and accounts.
 _TRANSFER_BYTES: Final = 100
@@ -205,7 +205,7 @@ def run(
     gateway: str | None,
     yes: bool,
 ) -> int:
-    """Run the named loads one after another, or all but wallet.
+    """Run the named loads one after another. By default, run all except wallet.
 
     \b
     bulk          one client sends the largest batches
@@ -269,8 +269,8 @@ def run(
 def compare(settings: CliSettings, before: Path, after: Path) -> int:
     """Compare two files of `raftpay bench --out`, and show which differences are noise.
 
-    A difference counts as noise if the scatter within the two runs explains it. Machines also vary between runs, so
-    repeat the first run and compare it with itself before you believe a small difference.
+    A difference counts as noise if the variation within the two runs explains it. A machine's speed also varies between
+    runs. So before you believe a small difference, run the first benchmark twice and compare those two results.
     """
     old, new = _read(before), _read(after)
     found, others = list(differences(old, new)), list(other_settings(old, new))
@@ -290,7 +290,7 @@ def _resized(load: Load, batch: int | None, payers: int | None) -> Load:
 
 
 def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
-    """Return an HTTP variant of the load in a list, or an empty list if no usable gateway is known."""
+    """Return a list with the HTTP variant of the load, or an empty list if no usable gateway is known."""
     url, certificate = given or "", settings.certificate()
     if given is None and settings.cluster_id() is not None:
         with suppress(OSError):
@@ -323,7 +323,7 @@ async def _status(place: LoadTarget) -> NodeStatus:
 
 
 def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
-    """Describe what the benchmark will add to the ledger, in case the user meant a different cluster.
+    """Describe what the benchmark will add to which cluster, so that the user can notice a wrong cluster in time.
 
     `paying_s` is how long the benchmark will make transfers.
     """

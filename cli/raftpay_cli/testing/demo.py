@@ -74,13 +74,13 @@ _INK_STYLES: Final = {
 def demo(settings: CliSettings, out: Path, payments: int, nodes: str, seed: int, keep: bool) -> int:
     """Kill the leader under load, and prove that no payment is lost or doubled.
 
-    Starts a local cluster, pays a file of payments through it, kills the leader with SIGKILL at a third, restarts it at
-    two thirds, and waits until it has caught up. Then every payment is looked up and compared with the file, all
-    balances are recomputed, and the ledgers of all nodes are compared. A few payments are flawed on purpose, and must
-    be refused. Exits with 0 only if every check passes. Needs no network.
+    Starts a local cluster, and pays a file of payments through it. After a third of the payments it kills the leader
+    with SIGKILL. After two thirds it restarts that node, and waits until it has caught up. Then every payment is looked
+    up and compared with the file, all balances are recomputed, and the ledgers of all nodes are compared. A few
+    payments are flawed on purpose, and must be refused. Exits with 0 only if every check passes. Needs no network.
 
-    Gaps and latencies are those that the payer saw, for whole batches. All processes share this machine, so they show
-    how a failover goes, not how fast a cluster is.
+    Gaps and latencies are those that the payer saw, for whole batches. All processes share this machine, so the figures
+    show how a failover goes, not how fast a cluster is.
 
     DIR keeps the figures (result.json), a chart (throughput.svg), the input, the refused lines and the nodes' logs.
     After --keep, `raftpay up --data DIR/cluster` runs that cluster again.
@@ -101,7 +101,7 @@ def interrupted_by_signals() -> Iterator[None]:
     def interrupt(_number: int, _frame: FrameType | None) -> None:
         os.kill(os.getpid(), signal.SIGINT)
 
-    # Restore the SIGINT handler too: a shell script starts background jobs with SIGINT ignored.
+    # Install the default SIGINT handler too, because a shell script starts background jobs with SIGINT ignored.
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
         handlers[signal.SIGHUP] = interrupt

@@ -57,7 +57,7 @@ from raftpay_cli.testing.demo import interrupted_by_signals
 # How many payments per second a drill sends to a production cluster.
 _LIVE_PER_S: Final = 200
 _QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
-# These timeouts are long because a node may take half a minute to restart on a busy machine.
+# The default timeouts of `drill harmless`. They are long, as a restart may take half a minute on a busy machine.
 _GENEROUS: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
 _OPERATOR: Final = "raftpay.drill.operator"
 
@@ -229,8 +229,8 @@ def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> 
     The machine's disk is lost too, and clients keep paying meanwhile.
 
     Without --live the drill uses a test cluster. With --live it uses the cluster of your cluster.toml, and pays there
-    in the test currency XTS, between its own accounts. The drill kills and starts the processes of `raftpay up` itself.
-    On your own machines it asks you to take the leader's machine away, and only measures.
+    in the test currency XTS, between its own accounts. If `raftpay up` runs that cluster, the drill kills and restarts
+    the node itself. Otherwise it asks you to take the leader's machine away, and only measures.
     """
     drill_log = DrillLog("node", "The leader's machine is lost with its disk, and replaced", is_live=live)
     if not live:
@@ -254,7 +254,7 @@ def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> 
 @operator_option
 @pass_settings
 def site(settings: CliSettings, payments: int, out: Path | None) -> int:
-    """Lose a whole zone, and no payment.
+    """Lose a whole zone without losing a payment.
 
     A test cluster has five nodes in three zones. Under load the leader's zone, with two nodes, falls silent and loses
     its disks. The other zones must go on with every acknowledged payment; then the two nodes are replaced.
@@ -284,10 +284,10 @@ def restore(
 ) -> int:
     """Lose all disks, and restore the ledger.
 
-    Without --live the cluster is made for the drill, with a continuous backup, and destroyed. With it, the backup of
-    the cluster of your cluster.toml is restored into a temporary copy on this machine, as if yours had been lost when
-    the drill began, and compared with the ledger that yours has in memory. Your cluster and its backup are only read.
-    The drill fails if the backup was more than 30 s behind.
+    Without --live the drill makes a test cluster with a continuous backup, and destroys it. With --live it only reads
+    the cluster of your cluster.toml and its backup. It restores the backup into a temporary copy on this machine, as if
+    your cluster had been lost when the drill began. It then compares the copy with the ledger that your cluster has in
+    memory, and fails if the backup was more than 30 s behind.
     """
     if not live:
         if url is not None or identity is not None:
@@ -421,7 +421,7 @@ def system(
     each, the drill recovers with the runbook's commands. It passes if application, receiver, export and ledger then
     agree to the cent, nothing is doubled, every loss was listed, and `raftpay status` has noticed.
 
-    The disaster cutoff needs a lease and an armed standby, so it runs alone, and no seed picks it.
+    The disaster `cutoff` needs a lease and an armed standby, so it runs alone and only if you name it.
 
     \b
     raftpay drill system site
@@ -472,8 +472,8 @@ def system(
 def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
     """Check that everyday events cause no automatic recovery.
 
-    The system of `drill system`, with a spare and an armed standby, goes through rolling restarts, bulk, short
-    partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
+    The system of `drill system` gets a spare and an armed standby. It goes through rolling restarts, bulk payments,
+    short partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
     """
     number, times = random.randrange(10**6) if seed is None else seed, _times(given)
     drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
@@ -506,7 +506,7 @@ def _live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
 
 
 def _isolated(kinds: list[str] | None) -> list[str]:
-    """Move this process into its own network if the faults need that, and return the kinds of faults that can run."""
+    """Enter private network and mount namespaces if the faults need them. Return the fault kinds that can run."""
     if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
         return kinds
     try:

@@ -20,7 +20,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
 from raftpay_cli.settings import CliSettings
 
-# List the fault and role pairs that never occurred only if there are at most this many.
+# The summary names the pairs of fault and node role that no run exercised, unless there are more than this many.
 UNMET_NAMED_MAX = 12
 
 
@@ -107,7 +107,7 @@ def _report_failure(outcome: SimOutcome) -> None:
 
 
 def _explain(outcome: SimOutcome) -> None:
-    """If the run violated an invariant, shrink it to the fewest faults that still do, and print that run on stderr."""
+    """If the run violated an invariant, shrink it to the fewest faults that cause that, and print it on stderr."""
     if not outcome.violation:
         return
     say(f"seed {outcome.plan.seed} breaks a promise: {outcome.violation}\n  {outcome.what}")

@@ -1,8 +1,8 @@
 """The drills that lose a cluster and recover its ledger in a new one, and the steps that such drills share.
 
 `raftpay drill quorum` destroys the majority of the disks and recovers from the last one. `raftpay drill restore`
-destroys all disks and restores from the backup. A production cluster is only read: its backup is restored into a
-temporary copy, as if the cluster had been lost at that moment.
+destroys all disks and restores from the backup. With `--live` it destroys nothing: it restores a production cluster's
+backup into a temporary copy, as if that cluster had been lost at that moment.
 """
 
 import shutil
@@ -38,7 +38,7 @@ _PAUSE_S: Final = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """A new cluster that holds the recovered ledger and accepts payments again."""
+    """A new cluster that has the recovered ledger and accepts payments again."""
 
     cluster: LocalCluster
     restored: RestoreSummary
@@ -92,7 +92,7 @@ def write_config(folder: Path, drill_log: DrillLog, settings: str = "") -> Clust
 
 
 def pay_after_recovery(cluster: LocalCluster, drill_log: DrillLog) -> DrillFinding:
-    """Make payments in the replacement cluster, and return a finding on whether its ledger holds all of them."""
+    """Make payments in the replacement cluster, and check that its ledger has all of them."""
     with Payers(cluster.addresses) as payers:
         payers.wait_for_more(1)
         drill_log.moments["first_payment"] = payers.acks[0].at_s
@@ -110,8 +110,9 @@ def verify_and_resend(
 ) -> None:
     """Find the acknowledged payments that the recovered cluster lacks, send them again, and check the ledger again.
 
-    Payments acknowledged up to the ledger time `until_ns` must be present. Pass the later of the recovery point and a
-    time known to be safe before the disaster, or a recovery that loses too much would pass its own check.
+    Payments acknowledged up to the ledger time `until_ns` must be present. Do not pass only the time that the recovery
+    claims to have reached, or a recovery that loses too much would pass. Pass the later of that time and a time that
+    was known to be safely stored before the disaster.
     """
     verdict = verify_ledger(nodes_of(cluster), payers, until_ns=until_ns)
     drill_log.findings += verdict.findings
@@ -213,7 +214,7 @@ def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
     ):
         drill_log.cluster_id, drill_log.acks = cluster.config.cluster_id, payers.acks
         payers.wait_for_more(drill_log.step)
-        # Wait for the backup once, so that it holds the payers' accounts however soon the disks are lost.
+        # Let the backup catch up once, so that it has at least the payers' accounts when the disks are lost.
         safe = cluster.wait_answer(cluster.wait_leader())
         wait_backed_up(backups, drill_log.cluster_id, None, index=safe.applied_index)
         payers.wait_for_more(drill_log.step)
@@ -235,7 +236,7 @@ def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, 
     recipe = history.recipe(history.end)
     now = ask_or_raise(live.leader, Operations.status, Request(), certificate=live.certificate)
     totals = ask_or_raise(live.leader, Operations.trial_balance, ReadRequest(), certificate=live.certificate).totals
-    # The ledger's time is the time of its last entry, which may be several seconds old.
+    # The ledger's time is that of its last entry and may be seconds old, so use the wall clock if that is later.
     now_ns = max(now.ledger_time, began_ns)
     drill_log.ledger = LedgerSize(now.accounts, now.transfers)
     with recovered(
@@ -268,9 +269,9 @@ def _first_missing_ns(live: LiveNode, restored: RestoreSummary) -> int:
 def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe) -> DrillFinding:
     """Check that replaying the backup gives the same ledger digest as the running node has.
 
-    A node keeps no digests of past states, so the replay runs past the restored point to an entry for which the node
-    gives a digest. Raises CorruptionError if the digests differ, or NotCommitted if the backup does not reach that
-    entry.
+    A node cannot give the digest of a past state. So the backup is replayed beyond the restored point, up to the entry
+    whose digest the node returns. Raises CorruptionError if the digests differ, or NotCommitted if the backup does not
+    reach that entry.
     """
     cluster_id, bootstrap_id = live.status.cluster_id, live.status.founding_id
     memory = ask_or_raise(live.address, Operations.state_digest, DigestAt(restored.index), certificate=live.certificate)

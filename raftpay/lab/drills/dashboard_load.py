@@ -30,16 +30,15 @@ class VerifiedCount(Struct, frozen=True):
 class LiveVerifier:
     """Checks payments against the leader's ledger while the payers keep paying, without slowing them down.
 
-    Each check reads only the new payments and the accounts' totals. It reads everything again only if the totals
-    differ.
+    Each check reads only the new payments and the accounts' totals. It rereads all payments only if those totals differ
+    from the sums of the payments.
     """
 
     def __init__(self, payers: Payers) -> None:
         self._payers, self._tally, self._judged, self._doubled = payers, PaymentTally(), 0, 0
 
     def look(self) -> VerifiedCount:
-        """Check the payments answered so far, blocking meanwhile. Raises NotCommitted if no leader answers; retry
-        later."""
+        """Check the payments answered so far. This call blocks. Raises NotCommitted if no leader answers."""
         payers, place = self._payers, self._payers.place
         view = survey_cluster({address: address for address in place.addresses}, certificate=place.certificate)
         if view.leader is None:
@@ -48,7 +47,8 @@ class LiveVerifier:
         answered = min([payers.sent, *payers.open(self._judged)])
         accounts = leader.accounts(payers.accounts)
         tally = deepcopy(self._tally).hear(leader, payers, range(self._judged, answered))
-        # The account totals may already include some later payments, so count those in the ledger's order.
+        # The totals in `accounts` may include payments after the first `answered`. Add those to the expected totals
+        # too, in ledger order, until the debits match.
         whole, debits = deepcopy(tally), sum(account.debits_posted for account in accounts)
         later = leader.transfers(payers.transfer(number).id for number in range(answered, payers.sent))
         for record in sorted(filter(None, later), key=lambda record: record.timestamp):
@@ -63,11 +63,11 @@ class LiveVerifier:
 
 
 PER_S: Final = 200
-# Every payment stays in the ledger, so a forgotten load stops by itself after this time.
+# The load stops by itself after this time, so that a forgotten load does not grow the ledger for ever.
 LOAD_S_MAX: Final = 3600.0
 # ISO 4217 reserves XTS for tests, so the load does not change the totals of real currencies.
 _CURRENCY: Final = "XTS"
-# This many payers keep up the rate even when each payment takes a second.
+# The load needs this many concurrent payers to keep up PER_S even when each payment takes a second.
 _PAYERS: Final = 200
 _BEAT_S: Final = 0.5
 _LOOK_EVERY_S: Final = 1.0
@@ -92,7 +92,7 @@ class LoadProgress(Struct, frozen=True):
     wait_max_s: float
     # The result of the latest check of the ledger, or None before the first check.
     count: VerifiedCount | None
-    # The reason why the latest check failed, or "".
+    # The reason why the latest check of the ledger could not be completed, or "" if it was.
     unchecked: str
     # The error that ended the load, or "".
     failure: str
@@ -123,7 +123,7 @@ class DashboardLoad(Payers):
         return replace(super().transfer(number), reference="test load")
 
     def progress(self, seconds: float) -> LoadProgress:
-        """Return the load's state with the samples of the last `seconds`. The ledger is checked in the background."""
+        """Return the load's state with the samples of the last `seconds`. Start a background check if one is due."""
         if (
             self.answered
             and not self._verifier_thread.is_alive()

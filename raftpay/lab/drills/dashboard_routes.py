@@ -1,6 +1,7 @@
 """The HTTP routes behind the dashboard's test buttons, which start a load and inject faults, and its timeline.
 
-Only `raftpay up` serves these routes, and only without TLS, because no access role is meant to allow such actions.
+Only `raftpay up` serves these routes, and only for a cluster without TLS. With TLS every action needs an access role,
+and no role is meant to allow these actions.
 """
 
 import asyncio
@@ -72,7 +73,7 @@ class TesterState(Struct, frozen=True):
 
 
 class DashboardTester:
-    """Handles the dashboard's test buttons on the supervisor's event loop, with the commands of `raftpay local`."""
+    """Handles the dashboard's test buttons, by sending the supervisor the same commands as `raftpay local` does."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster

@@ -1,7 +1,7 @@
 """Implements `raftpay drill faults`, which injects fault after fault into a local cluster of real processes under load.
 
-Each fault lasts for a while and is then repaired, after which payments must continue. At the end every node must hold
-every acknowledged payment. A seed determines the victims and the faults, but not the machine's timing.
+Each fault lasts for a while and is then repaired, after which payments must continue. At the end every node must have
+every acknowledged payment. A seed determines the faults and their victims, but timing still varies from run to run.
 """
 
 import contextlib
@@ -43,10 +43,10 @@ KINDS: Final = {
 DISK_KINDS: Final = ("full", "all-full")
 ISOLATED_KINDS: Final = ("cut", *DISK_KINDS)
 CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
-# A fault lasts between these numbers of seconds, which is long enough to affect the clients.
+# A fault lasts for a random number of seconds in this range, which is long enough to affect the clients.
 _LASTS_S: Final = (0.2, 2.5)
-# This many payments write several megabytes of journal, so the node needs new disk space. If the full node is the
-# leader, payments stall before that.
+# A disk stays full for this many payments, whose several megabytes of journal force the node to ask for more space. If
+# the full node is the leader, payments stall, and the fault ends after _FULL_LASTS_MAX_S instead.
 _PAID_WHILE_FULL: Final = 30_000
 _FULL_LASTS_MAX_S: Final = 6.0
 _FILL_TIMEOUT_S: Final = 120.0
@@ -68,8 +68,7 @@ class LocalFaultInjector:
         self.unread: list[str] = []
 
     def strike(self, kind: str) -> str:
-        """Inject a fault of this kind, let it last, repair it, and return its victim. Half of the faults aim at the
-        leader."""
+        """Inject a fault of this kind, wait, repair it, and return its victim. At least half aim at the leader."""
         leader = self._cluster.leader()
         victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
         inject = {
@@ -114,8 +113,7 @@ class LocalFaultInjector:
         self._cluster.wait_ready()
 
     def _wipe(self, victim: str) -> None:
-        """Kill a node, delete its data, and wait until it is rebuilt, because another fault meanwhile would break
-        quorum."""
+        """Kill a node and delete its data. Wait until it is rebuilt, or the next fault could cost the quorum."""
         self._cluster.kill(victim)
         shutil.rmtree(self._cluster.config.node(victim).data)
         self._last()
@@ -123,8 +121,7 @@ class LocalFaultInjector:
         wait_rebuilt(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
 
     def _shift_clock(self, victim: str) -> None:
-        """Shift one node's clock for a while. Only one clock is wrong at a time, as a wrong majority would be
-        believed."""
+        """Shift one node's clock for a while. Only one, because the cluster trusts the majority of its clocks."""
         size_s = self._rng.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
         self._set_clock(victim, self._rng.uniform(-size_s, size_s))
         self._last()
@@ -158,7 +155,7 @@ class LocalFaultInjector:
     def _fill(self, victim: str) -> None:
         with self._filled([victim]):
             self._payers.wait_for_more(_PAID_WHILE_FULL, at_most_s=_FULL_LASTS_MAX_S)
-        # A node stops itself, correctly, after an error that leaves its disk in doubt, so start it again.
+        # A node is right to stop itself after some disk errors, so restart it rather than fail the drill.
         if self._cluster.state(victim) is NodeState.DIED:
             self._start(victim)
 
@@ -186,7 +183,10 @@ class LocalFaultInjector:
         cluster.wait_ready()
 
     def _refusing(self) -> str | None:
-        """Return the leader's name once it refuses writes for full disks. Refill the disks, as snapshots free space."""
+        """Return the leader's name if it refuses writes because the disks are full, or else None.
+
+        Each call first fills the disks again, because a snapshot may have freed some space.
+        """
         for name in self._cluster.names:
             self._top_up(name)
             status = self._cluster.probe(name)
@@ -230,8 +230,8 @@ class LocalFaultInjector:
 # This many payments must succeed between two faults.
 _PAID_BETWEEN: Final = 200
 _DISK_MB: Final = 512
-# Small segments make the journal need new space soon when the disk is full. Frequent snapshots keep the growing journal
-# from filling the disk permanently, and make a wiped node fetch a snapshot.
+# With small journal segments, a node soon needs more space and so notices a full disk. Frequent snapshots keep the
+# journal from filling the disk for good, and force a wiped node to fetch a snapshot.
 _SETTINGS: Final = (
     "[journal]\nsegment_bytes = 1048576\nreserve_bytes = 1048576\n"
     "[snapshot]\nlog_bytes_max = 8388608\ntail_bytes = 1048576\n"
@@ -250,12 +250,12 @@ class FaultsOptions:
 
 
 def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Run the fault drill on a new cluster in this folder. For ISOLATED_KINDS, call `enter_namespaces` first."""
+    """Run the fault drill on a new cluster in this folder. Any of ISOLATED_KINDS needs `enter_namespaces` first."""
     rng, end_at = random.Random(options.seed), time.monotonic() + options.minutes * 60
     hosts = _write_config(folder, options)
     (folder / "clocks").mkdir()
     environment = {
-        # The nodes load clocks/sitecustomize.py before anything else.
+        # Python then loads clocks/sitecustomize.py in each node, which lets the drill shift that node's clock.
         "PYTHONPATH": os.pathsep.join([*clocks.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
         CLOCKS_VARIABLE: str(folder / "clocks"),
     }
@@ -273,7 +273,6 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
                 kind = left.pop()
                 began_at = time.monotonic()
                 victim = strikes.strike(kind)
-                # After the fault is repaired, payments must continue.
                 payers.wait_for_more(_PAID_BETWEEN)
                 lasted = TimeSpan(began_at, time.monotonic())
                 silence = gap_around(payers.acks, lasted)

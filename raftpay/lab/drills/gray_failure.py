@@ -1,9 +1,8 @@
-"""Implements `raftpay drill gray`, which slows down one node and measures how soon the cluster diagnoses it and
-recovers.
+"""Implements `raftpay drill gray`, which slows one node down and times the cluster's diagnosis and recovery.
 
-Each case uses a new cluster, because a cluster that remembers a slow node hands over leadership more reluctantly. The
-drill runs the same diagnosis as `raftpay doctor`, without telling it the cause. The node stays slow until its case
-ends.
+Each case is one kind of slowdown on the leader or on a follower, and the node stays slow until the case ends. Each case
+uses a new cluster, because a cluster that remembers a slow node is slower to hand over leadership. The diagnosis is
+that of `raftpay doctor`, which is not told the cause.
 """
 
 import time
@@ -31,16 +30,17 @@ SICKNESSES: Final = {
     "loss": (Sickness(loss_percent=USUAL.loss_percent), Cause.LOSSY_LINK),
 }
 ROLES: Final = ("leader", "follower")
-# The drill passes if diagnosis and recovery take at most this long. It waits longer, to measure slower ones too.
+# Diagnosis and recovery must each take at most this long. The drill waits longer, so it can report by how much it
+# failed.
 LIMIT_S: Final = 30.0
 _MEASURE_TIMEOUT_S: Final = 60.0
-# Payments count as healthy once their p50 latency stays within _WELL_TIMES the baseline for _WELL_S seconds.
+# Payments have recovered once their p50 latency stays at most _WELL_TIMES times its earlier value for _WELL_S seconds.
 _WELL_TIMES: Final = 2
 _WELL_S: Final = 3
 # The p50 latencies before and after the slowdown are each measured over this many seconds.
 _MEASURED_S: Final = 5.0
 _ASK_EVERY_S: Final = 0.5
-# This many payers keep up the rate even when each payment takes 300 ms.
+# The load needs this many concurrent payers to keep up _PER_S even when each payment takes 300 ms.
 _PAYERS: Final = 64
 _PER_S: Final = 200
 
@@ -151,8 +151,10 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
 
 
 def first_well_s(acks: Sequence[Ack], sick_at: float, p50_ms_max: float) -> float | None:
-    """Return the whole seconds until payment latency was healthy again: 0 if it never suffered, None if it
-    still does."""
+    """Return the whole seconds from `sick_at` until the p50 latency stayed at most `p50_ms_max` for _WELL_S seconds.
+
+    The result is 0 if the latency was that low from the start, and None if it has not recovered yet.
+    """
     since = [Ack(ack.at_s - sick_at, ack.payments, ack.latency_s) for ack in acks if ack.at_s > sick_at]
     # Drop the last second, because it is still incomplete.
     are_well = [p50_ms is not None and p50_ms <= p50_ms_max for p50_ms in p50_by_second(since)[:-1]]

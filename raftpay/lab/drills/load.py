@@ -1,12 +1,12 @@
 """Generates the payment load for the drills, the dashboard and the benchmark.
 
 A "payer" is a task that calls the cluster on a schedule, and resends each call until it is answered. `LoadGenerator`
-runs the payers, and its subclasses decide what is sent and recorded. `Payers` runs in a background thread, so that a
-drill can break things meanwhile, and remembers every answer for verification.py.
+runs the payers, and its subclasses decide what is sent and recorded. The subclass `Payers` runs in a background thread,
+so that a drill can break things meanwhile. It remembers every answer for verification.py.
 
-Latency counts from the time when a call was due. Without a fixed rate, each payer calls again as soon as it has its
-answer, so an outage delays one call per payer. With a fixed rate, every call that an outage delays counts from its
-planned time, even if it could not be sent then.
+A call's latency counts from the time when it was due. Without a fixed rate, a call is due when the payer's previous
+call is answered, so an outage delays only one call per payer. With a fixed rate, calls keep coming due during an
+outage, and their latency includes the time in which they could not be sent.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from raftpay.wire.loop_thread import new_loop
 WARM_UP_S: Final = 0.5
 # A payer waits this long before it retries after an error.
 _PAUSE_S: Final = 0.02
-# A waiting payer sleeps in steps of this length, so it notices a stop within twice this time.
+# A payer sleeps through a long wait in steps of this length, so that it soon notices when the load is stopped.
 _NAP_S: Final = 0.25
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class LoadTarget:
 
 
 class CallSchedule:
-    """Decides when each call of a load starts, during a warm-up and then for `seconds`.
+    """Decides when each call of a load starts. The load lasts for a short warm-up plus `seconds`.
 
     `calls_per_s` is the total rate of all payers. With None, each payer calls again as soon as it has its answer.
     """
@@ -78,7 +78,7 @@ class CallSchedule:
         self._next_s = self.clock()
 
     def set_rate(self, calls_per_s: float) -> None:
-        """Change the rate of all calls that are not planned yet."""
+        """Change the rate from now on, and drop the calls that are overdue."""
         self._interval_s = 1 / calls_per_s
         self.skip_backlog()
 
@@ -127,15 +127,14 @@ class LoadGenerator(ABC):
 
     @abstractmethod
     def _note(self, began_s: float, done: int) -> None:
-        """Record that a call which was due at `began_s` has just been answered, completing `done` items."""
+        """Record that a call due at `began_s` has just been answered. `done` counts its payments or other items."""
 
     def _gives_up(self, began_s: float, error: Exception) -> bool:
         """Return whether to abandon a call that has just failed. By default every call is retried."""
         return False
 
     async def _generate(self) -> None:
-        """Run all payers until time is up and all calls are answered. Raises Rejected if the nodes refuse
-        permanently."""
+        """Run all payers until time is up and all calls are answered. Raises Rejected if a call can never succeed."""
         clients = [self.place.client() for _ in range(self._payers if self._is_apart else 1)]
         payers = [asyncio.create_task(self._pay(clients[n % len(clients)])) for n in range(self._payers)]
         try:
@@ -149,8 +148,7 @@ class LoadGenerator(ABC):
     async def _run_to_completion(
         self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
     ) -> bool:
-        """Retry `call` until it is answered, and return False if it was abandoned. `call` returns its count of
-        items."""
+        """Retry `call` until it is answered, or return False on giving up. `call` returns how many items it did."""
         while True:
             try:
                 self._note(began_s, await call(client, work))
@@ -160,7 +158,7 @@ class LoadGenerator(ABC):
                     return False
 
     async def _tries_again(self, began_s: float, error: Exception) -> bool:
-        """Return whether to resend a failed call with the same ids, after a short pause that counts as latency."""
+        """Return whether to resend a failed call with the same ids. If so, pause briefly first."""
         if self._gives_up(began_s, error):
             return False
         await asyncio.sleep(_PAUSE_S)
@@ -168,10 +166,9 @@ class LoadGenerator(ABC):
 
 
 def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
-    """Run a load on the event loop that the nodes and the blocking client use, which is uvloop if installed.
+    """Run a load on a new event loop of the same kind as the nodes use, which is uvloop if it is installed.
 
-    A load with a fixed rate (`is_paced`) uses select() instead, because only its timers are exact to under a
-    millisecond.
+    A load with a fixed rate (`is_paced`) gets a select() loop instead, the only kind with sub-millisecond timers.
     """
     factory = (lambda: asyncio.SelectorEventLoop(selectors.SelectSelector())) if is_paced else new_loop
     with asyncio.Runner(loop_factory=factory) as runner:
@@ -205,7 +202,7 @@ class BackgroundLoad(LoadGenerator):
     ) -> None:
         super().__init__(place, schedule, payers)
         self._acks_max, self._is_paced = acks_max, is_paced
-        # One entry for each answered call. Only the latest `acks_max` entries are sure to be kept.
+        # One entry for each answered call. Entries older than the latest `acks_max` may be dropped.
         self.acks: list[Ack] = []
         # The number of payments answered so far.
         self.answered = 0
@@ -294,7 +291,8 @@ class BackgroundLoad(LoadGenerator):
 class Payers(BackgroundLoad):
     """A background load that opens test accounts, pays between them, and remembers the answer to every payment.
 
-    Each batch is resent until it is answered. A transfer's content follows from its number, so only answers are stored.
+    Each batch is resent until it is answered. Transfers are numbered from 0, and `transfer` computes each one's content
+    from its number, so only the answers need to be stored.
 
     `name` is the prefix of all account and transfer ids, and is random by default. `per_s` is the total payments per
     second, or None for as fast as possible. `tasks` is the number of payers, and `batch` the payments per call.
@@ -320,7 +318,7 @@ class Payers(BackgroundLoad):
         self._batch, self.refused = batch, 0
         # Maps the name of each kind of refusal that occurred to its explanation.
         self.refusals: dict[str, str] = {}
-        # For each transfer number, the ledger time in its acknowledgement, or else _OPEN or _REFUSED.
+        # For each transfer number: the ledger time in its acknowledgement, or _OPEN if unanswered, or _REFUSED.
         self._answers = array("q")
 
     # --- queries about the transfers sent and their answers
@@ -350,7 +348,10 @@ class Payers(BackgroundLoad):
         return [number for number, answer in enumerate(self._answers[first:], first) if answer == _OPEN]
 
     def acknowledged_at(self, number: int) -> int | None:
-        """Return the ledger time in a transfer's acknowledgement (later, if it was resent), or None if it has none."""
+        """Return the ledger time in a transfer's acknowledgement, or None if it has none.
+
+        For a resent transfer, this can be later than the time at which the transfer was made.
+        """
         answer = self._answers[number]
         return None if answer in (_OPEN, _REFUSED) else answer
 

@@ -1,8 +1,8 @@
 """Gives a drill private Linux network and mount namespaces, so that its faults do not affect the rest of the machine.
 
-The private network has only loopback, with one address for each node. A routing rule (`ip rule … blackhole`) drops the
-packets between two addresses, which needs only the kernel and iproute2. The sender's TCP retransmits them, as on a cut
-cable. The namespaces vanish with the process, however it ends.
+The private network has only loopback, with one address for each node. To cut a link, a routing rule (`ip rule …
+blackhole`) drops the packets between two addresses. That needs only the kernel and iproute2. The sender's TCP keeps
+retransmitting, as it would with a cut cable. The namespaces vanish with the process, however it ends.
 """
 
 import ctypes
@@ -25,8 +25,8 @@ _NEW_NETWORK: Final = 0x40000000
 def enter_namespaces() -> None:
     """Move this process permanently into private network and mount namespaces.
 
-    Call this first, because only threads and processes that start later share the namespaces. Raises ConfigError if the
-    machine does not permit them.
+    Call this before starting any thread or process, because earlier ones stay outside the namespaces. Raises
+    ConfigError if the machine does not permit namespaces.
     """
     assert threading.current_thread() is threading.main_thread()
     if sys.platform != "linux" or os.geteuid() != 0:
@@ -42,7 +42,8 @@ def enter_namespaces() -> None:
     # Make all mounts private, so that the drill's file systems do not appear outside its namespace.
     _run("mount", "--make-rprivate", "/")
     _run("ip", "link", "set", "lo", "up")
-    # Move the lookup of local addresses behind the drill's blackhole rules, which would otherwise never match.
+    # The rule that routes local addresses normally comes first, so the drill's packet-dropping rules would never match.
+    # Move it behind them.
     _run("ip", "rule", "add", "pref", "100", "lookup", "local")
     _run("ip", "rule", "del", "pref", "0")
 

@@ -1,9 +1,9 @@
 """The drills that lose a minority of a cluster's machines, and the ways in which a drill takes a machine away.
 
 `raftpay drill node` loses the leader's machine with its disk, and replaces it while clients pay. `raftpay drill site`
-runs five nodes in three zones, and loses the leader's zone. No zone has a majority, so every acknowledged payment is
-also on a disk in another zone. Only that setup survives the loss of a site without losing data, because a backup or a
-standby always lags a little.
+runs five nodes in three zones, and loses the leader's zone. No zone has a majority of the nodes, so every acknowledged
+payment is also on a disk in another zone, and none is lost. An asynchronous backup or standby cannot promise that,
+because it always lags a little.
 """
 
 import contextlib
@@ -68,7 +68,7 @@ class NewMachines:
 
 
 class SupervisedMachines:
-    """The node processes of `raftpay up`. A lost node's data is moved aside rather than deleted."""
+    """The machines of a local cluster run by `raftpay up`. A lost node's data is moved aside rather than deleted."""
 
     def __init__(
         self,
@@ -151,7 +151,10 @@ def survive(
     *,
     say: Callable[[str], None],
 ) -> None:
-    """Lose the named nodes under load, replace them, and verify the ledger. `loss` works like `Machines.lost`."""
+    """Lose the named nodes under load, replace them, and verify the ledger.
+
+    Entering the context `loss` must remove the nodes and give the time of the loss. Leaving it must replace them.
+    """
     addresses, certificate = machines.addresses, machines.certificate
     drill_log.acks = payers.acks
     drill_log.ledger = ledger_size(addresses[names[0]], certificate)
@@ -161,7 +164,7 @@ def survive(
         while probe(addresses[names[0]], certificate=certificate) is not None:
             pass
         drill_log.moments["detected"] = time.monotonic()
-        # Wait for more answers than can have been in flight, to be sure that payments have really resumed.
+        # Calls sent before the loss may still be answered, so wait for more answers than those could explain.
         payers.wait_for_more(max(drill_log.step, 2 * TASKS * BATCH))
         gap = gap_around(payers.acks, TimeSpan(lost_at, time.monotonic()))
         assert gap is not None
@@ -216,8 +219,8 @@ def _write_config(folder: Path) -> None:
 def _lost(cluster: LocalCluster, names: list[str]) -> Iterator[float]:
     """Freeze the named nodes during the context, then restart them with empty disks.
 
-    Unlike a killed process, a lost site closes no connections, so the other nodes and the clients must wait for
-    timeouts.
+    They are frozen rather than killed because a lost site closes no connections. The other nodes and the clients then
+    have to wait for timeouts.
     """
     lost_at = time.monotonic()
     for name in names:

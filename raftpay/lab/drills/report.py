@@ -67,7 +67,7 @@ class InjectedFault(Struct, frozen=True):
     node: str
     # The period from the injection until everything was repaired.
     lasted: TimeSpan
-    # The longest time without an acknowledgement around the fault.
+    # The longest time without an acknowledged payment, during or right around the fault.
     silence_s: float
 
 
@@ -93,11 +93,11 @@ class GrayCase(Struct, frozen=True, kw_only=True):
     leader_changes: int
     # The time until the p50 latency was back within twice its baseline, or 0 if it never rose that far.
     healed_s: float | None
-    # These three p50 latencies are from before the slowdown, until recovery, and at the end with the node still slow.
+    # The p50 latency before the slowdown, from the slowdown until recovery, and at the end with the node still slow.
     before_ms: float | None
     during_ms: float | None
     after_ms: float | None
-    # False findings: those reported before the slowdown, and those about other nodes.
+    # The false findings of `raftpay doctor`: any that it reported before the slowdown, or about another node.
     wrong: list[str]
 
     @property
@@ -108,13 +108,13 @@ class GrayCase(Struct, frozen=True, kw_only=True):
 class DrillReport(Struct, frozen=True, kw_only=True):
     """The complete report of a drill, as it is written to report.json.
 
-    Times in seconds count from the first acknowledgement, or from the disaster if that came first. Those in `recovery`
-    always count from the disaster.
+    Times in seconds count from the first acknowledged payment, or from the disaster if that came first. The times in
+    `recovery` always count from the disaster.
     """
 
     # The drill's name on the command line.
     drill: str
-    # Describes what the drill ran on.
+    # A sentence that says what the drill did.
     scope: str
     # Whether the drill ran on a cluster in use, rather than on a test cluster.
     is_live: bool
@@ -137,7 +137,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     lost: PaymentSums
     # How long before the disaster the oldest lost payment was acknowledged, or 0 if none was lost.
     lost_age_s: float = 0.0
-    # The longest time without an acknowledgement, measured around the disaster if there was exactly one.
+    # The time without an acknowledged payment: around the disaster if there was exactly one, else the longest gap.
     outage_s: float
     marks: list[ChartMark]
     bands: list[Band]
@@ -168,7 +168,7 @@ class DrillLog:
     cluster_id: str = ""
     nodes: int = 3
     is_live: bool = False
-    # The number of payments that clients make between two events of the drill.
+    # How many payments the drill waits for between its phases, such as before the disaster and after the recovery.
     step: int = 500
     began: datetime.datetime = field(default_factory=lambda: datetime.datetime.now(tz=datetime.UTC))
     # The moment of the disaster, or None in a drill with many faults.
@@ -177,7 +177,7 @@ class DrillLog:
     # The moment of each recovery step, keyed by the field name in `RecoveryTimes` without its `_s` suffix.
     moments: dict[str, float] = field(default_factory=dict)
     strikes: list[InjectedFault] = field(default_factory=list)
-    # The gray-failure cases. Their times count from the first entry of `acks`, which is at 0.
+    # The cases of `raftpay drill gray`. Their times count from the first entry of `acks`, not by the monotonic clock.
     cases: list[GrayCase] = field(default_factory=list)
     acks: list[Ack] = field(default_factory=list)
     findings: list[DrillFinding] = field(default_factory=list)
@@ -274,7 +274,7 @@ def _fault_bands(faults: Sequence[InjectedFault | GrayCase]) -> list[Band]:
 
 
 def _outage_s(acks: Sequence[Ack], marks: Sequence[ChartMark]) -> float:
-    """Return the length of the outage. After a single disaster, `marks` holds it and the first payment after it."""
+    """Return the outage's length. With a single disaster, `marks` has the disaster and the first payment after it."""
     if len(marks) == 2 and all(ack.at_s > marks[0].at_s for ack in acks[:1]):
         # No payment preceded the disaster, so the outage runs from the disaster to the first payment.
         return marks[1].at_s - marks[0].at_s

@@ -18,13 +18,16 @@ from raftpay.lab.drills.verification import DrillFinding
 from raftpay.storage.disk import storage_error
 
 PAGE_NAME: Final = "report.html"
-# This subfolder holds the data and logs of a drill's clusters.
+# The name of the subfolder for the data and logs of a drill's clusters.
 CLUSTERS_NAME: Final = "clusters"
 
 
 @contextlib.contextmanager
 def drill_folder(out: Path, drill: str) -> Iterator[Path]:
-    """Create a folder for one drill, and remove it again if no report is written. Raises ConfigError on failure."""
+    """Create a folder for one drill under `out`, and remove it afterwards unless a report was written there.
+
+    Raises ConfigError if the folder cannot be created.
+    """
     now = datetime.datetime.now(tz=datetime.UTC)
     folder = out / f"{now:%Y%m%dT%H%M%S}-{drill}-{os.getpid()}"
     try:
@@ -37,7 +40,7 @@ def drill_folder(out: Path, drill: str) -> Iterator[Path]:
         if not (folder / JSON_NAME).exists():
             shutil.rmtree(folder, ignore_errors=True)
             with contextlib.suppress(OSError):
-                out.rmdir()  # This succeeds only if `out` holds no other drill.
+                out.rmdir()  # Remove `out` too, unless it has other drills' folders.
 
 
 def save(report: DrillReport, folder: Path) -> None:
@@ -54,10 +57,10 @@ def save(report: DrillReport, folder: Path) -> None:
 
 
 def run_drill(drill_log: DrillLog, out: Path, body: Callable[[Path], None]) -> tuple[DrillReport, Path]:
-    """Call `body` with a folder for the drill's clusters, and return the report and the folder that holds it.
+    """Run the drill `body`, and return its report and the report's folder. `body` gets a folder for its clusters.
 
-    A RaftpayError from `body` fails the drill and is named in the report. A ConfigError means that the drill did not
-    start, and is raised.
+    A RaftpayError from `body` fails the drill and is named in the report. A ConfigError is raised instead, because it
+    means that the drill did not start.
     """
     with drill_folder(out, drill_log.drill) as folder:
         try:

@@ -11,9 +11,9 @@ from raftpay.lab.drills.report import DrillReport
 
 _MINUTE_S: Final = 60.0
 _HOUR_S: Final = 3600.0
-# The greatest RTO that both editions of GB/T 20988 allow at level 5.
+# The longest recovery time (RTO) that the standard GB/T 20988 allows at level 5, in both of its editions.
 _LEVEL_5_S: Final = 2 * _HOUR_S
-# These drills lose a whole site without warning, so only they measure what the standards' levels describe.
+# Only these drills are rated against a standard's levels, because only they lose a whole site without warning.
 _DISASTERS: Final = ("site", "promote", "restore")
 # These drills move the payments to another cluster.
 _SWITCHING: Final = ("switch", "promote")
@@ -68,7 +68,8 @@ def _rated(report: DrillReport, rating: str) -> str:
 
 
 def _level(report: DrillReport) -> str:
-    # Only the zone drill earns level 6. A backup or a standby is asynchronous, so losing nothing there is luck.
+    # Level 6 requires zero loss. Only the `site` drill guarantees that. The other drills use an asynchronous backup, so
+    # losing nothing there is luck.
     if report.drill == "site" and report.lost.count == 0 and report.outage_s < _HOUR_S:
         return "level 6"
     return "level 5" if report.outage_s <= _LEVEL_5_S and report.lost_age_s <= 30 * _MINUTE_S else "a level below 5"

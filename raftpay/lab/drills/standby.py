@@ -35,7 +35,7 @@ def drill_switch(
     say: Callable[[str], None],
     certificate: Path | None,
 ) -> None:
-    """Switch over to the standby while `payers`, who know both clusters, keep paying.
+    """Switch over to the standby while `payers` keep paying. They must have the addresses of both clusters.
 
     `standby` gives the client addresses of the standby's nodes by name.
     """
@@ -103,8 +103,7 @@ def _followed(folder: Path, drill_log: DrillLog) -> Iterator[tuple[LocalCluster,
 
 
 def _is_close(standby: LocalCluster) -> bool | None:
-    """Return True if the standby has nearly caught up with its primary, or else None so that the caller keeps
-    waiting."""
+    """Return True if the standby has nearly caught up, or else None, which makes `LocalCluster.wait` poll again."""
     status = standby.probe(standby.wait_leader())
     following = None if status is None else status.following
     return (following is not None and time.time() - following.time / 1e9 < _AGE_S_MAX) or None

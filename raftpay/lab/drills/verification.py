@@ -1,8 +1,8 @@
-"""Verifies that a ledger holds exactly the payments that clients sent and had acknowledged.
+"""Verifies that a ledger contains every acknowledged payment exactly once, and none that clients did not send.
 
-`NodeReader` reads one node without the client library. `PaymentTally` compares each payment with its record and
-recomputes the account totals, which exposes any payment that was doubled or never sent. `verify_ledger` does this at
-the end of a drill. The dashboard's load and the demo use the same parts.
+`NodeReader` reads one node without the client library. `PaymentTally` compares each payment with its record, and
+recomputes the account totals. Those totals expose any payment that was doubled or never sent. `verify_ledger` does all
+this at the end of a drill. The dashboard's load and the demo use the same parts.
 """
 
 from collections import Counter
@@ -65,8 +65,7 @@ class SentPayment(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeReader:
-    """Reads the ledger directly from the node at one client address. Raises NotCommitted if the node does not
-    answer."""
+    """Reads the ledger directly from one node. Its methods raise NotCommitted if the node does not answer."""
 
     address: str
     certificate: Path | None = None
@@ -111,7 +110,7 @@ class PaymentTally:
     credits: Counter[str] = field(default_factory=Counter)
 
     def enter(self, line: SentPayment, found: TransferRecord | None) -> None:
-        """Compare a payment that must be in the ledger with its record, and note it if it is missing or altered."""
+        """Add a payment that must exist to `missing` or `altered`, unless its ledger record `found` matches it."""
         if found is None:
             self.missing.append(line.id)
         elif line != (found.id, found.debit_account, found.credit_account, found.amount, found.currency):
@@ -142,12 +141,15 @@ class PaymentTally:
 
 
 def too_many(walked: Iterable[str], known: Container[str]) -> list[str]:
-    """Return the ids in `walked` that occur more than once, or that are not among the `known` ids that were sent."""
+    """Return the ids in `walked` (read from the ledger) that occur more than once, or are not in `known` (sent)."""
     return [name for name, times in Counter(walked).items() if times > 1 or name not in known]
 
 
 def wrong_results(numbers: bytes, expected: bytes) -> list[tuple[CreateTransferResult, CreateTransferResult]]:
-    """Return a (found, expected) pair for each wrong result of a batch. The results of a resent batch are accepted."""
+    """Compare a batch's result codes with the expected ones, and return a (found, expected) pair for each mismatch.
+
+    There is no mismatch if all codes are those that a retry gets, such as EXISTS instead of CREATED.
+    """
     if numbers in (expected, expected.translate(_AGAIN)):
         return []
     return [(_R(found), _R(due)) for found, due in zip(numbers, expected, strict=True) if found != due]
@@ -163,7 +165,10 @@ def finding(claim: str, wrong: Sequence[str], said: str, fault: str = "") -> Dri
 
 
 def same_ledger(claim: str, ledger_check: ClusterCheck, said: str) -> DrillFinding:
-    """Check that all nodes reported the same ledger digest. `said` is a format string for the digest and its index."""
+    """Check that all nodes reported the same ledger digest.
+
+    `said` is the finding's text for a pass, with two format fields: the digest and its log index.
+    """
     differing = (
         []
         if ledger_check.has_equal_digests
@@ -205,8 +210,8 @@ def verify_ledger(
 ) -> LedgerVerdict:
     """Compare the ledger on each of `nodes` (client addresses by name) with what the payers were told.
 
-    For a restored ledger, `until_ns` is the ledger time at which it ends, and later payments may be missing. Raises
-    NotCommitted if a node does not answer.
+    For a restored ledger, pass the ledger time at which it ends as `until_ns`. Payments acknowledged after that time
+    are allowed to be missing. Raises NotCommitted if a node does not answer.
     """
 
     def hear(address: str) -> tuple[PaymentTally, list[str]]:
@@ -214,7 +219,7 @@ def verify_ledger(
         tally = PaymentTally().hear(reader, payers, range(payers.sent))
         return tally, tally.unequal(payers.accounts, reader.accounts(payers.accounts))
 
-    # This check waits until all nodes are at the same log entry, so each has applied every acknowledged payment.
+    # Do this first: it waits until all nodes are at the same log entry, and so have every acknowledged payment.
     ledger_check = check_ledgers(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)
     seen = ask_all(nodes, hear)
     missing = sorted({int(name.rpartition(":")[2]) for tally, _ in seen.values() for name in tally.missing})

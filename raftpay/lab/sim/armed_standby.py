@@ -1,11 +1,13 @@
-"""Simulates a standby that is armed to promote itself, while its operator only watches. failover.py drives this.
+"""Simulates an armed standby, which promotes itself when its primary goes silent. failover.py drives this module.
 
-Before the disaster there may be a quiet period, in which the primary is silent only because the backup store is down or
-full, or because of maintenance. New faults strike the standby once it decides, and the primary may return just then.
-Besides the rules of every promotion, these must hold:
-1. The standby decides only after a full silence period since it was armed or since a quiet period ended. After a full
-   store, AFTER_FULL_S is enough.
-2. The standby does take over, unless it reports what holds it back. In that case the operator promotes it.
+The standby watches the primary through the backup store. Some runs begin with a quiet period, in which a healthy
+primary only seems silent: the store is down or full, or the primary is stopped for maintenance. The real disaster
+follows. Once the standby decides to promote itself, new faults strike it, and the primary may come back.
+
+These rules must hold, in addition to those in failover.py:
+1. The standby decides no sooner than SILENCE_S_MIN after it was armed, or after a quiet period ended. If the quiet
+   period was a full store, the minimum is AFTER_FULL_S instead.
+2. The standby either takes over or reports what blocks it. In the second case the operator promotes it.
 """
 
 import asyncio
@@ -29,14 +31,15 @@ from raftpay.lab.sim.settings import CLUSTER
 from raftpay.protocol.recovery import SILENCE_S_MIN
 
 QUIET_PERIOD_S: Final = SILENCE_S_MIN + 6.0
-# A standby does not notice a full backup store early in a silence, so it may decide this soon after space returns.
+# Once a full backup store has space again, the standby must wait at least this long before it promotes itself. This is
+# less than the usual wait, because a standby does not notice that the store was full early in the primary's silence.
 AFTER_FULL_S: Final = 5.0
-# The standby's backup store may misbehave for this long after the disaster. Then it is made healthy, because random
-# failures would never leave it working for a whole silence period.
+# The standby's requests to the backup store keep failing at random for a time in this range after the disaster. Then
+# the failures stop, because a standby promotes itself only after the store has worked for the whole time that it waits.
 STORM_S: Final = (0.0, 6.0)
 # Faults continue for this long after the standby has decided to promote itself.
 AFTER_DECISION_S: Final = 10.0
-# The operator promotes the standby manually once it has been held back for this long.
+# The operator promotes the standby by hand once its own promotion has been blocked for this long.
 WAIT_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 0.25
 # In this fraction of runs, the old primary comes back during the promotion.
@@ -44,7 +47,7 @@ FALSE_ALARMS: Final = 0.3
 
 
 class ArmedStandby:
-    """Arms the standby, and checks when it promotes itself. The `standby` callback returns its current cluster."""
+    """Arms the standby, and checks that it does not promote itself too early. `standby` returns the standby cluster."""
 
     def __init__(
         self, seed: int, first: SimCluster, backup: SimBackup, standby: Callable[[], SimCluster | None]
@@ -125,8 +128,7 @@ class ArmedStandby:
             self._schedule.after(POLL_S, self._look, on_decided)
 
     def _is_held_back(self) -> bool:
-        """Return whether `raftpay standby status` shows the promotion as blocked. Waiting for the lease does
-        not count."""
+        """Return whether the standby reports that its promotion is blocked by more than the wait for the lease."""
         leader = None if (cluster := self._standby()) is None else leader_of(cluster.members)
         if leader is None or leader.process is None or leader.process.replica.machine.epoch.is_open:
             return cluster is None

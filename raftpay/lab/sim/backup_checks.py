@@ -1,17 +1,17 @@
 """Two checks of a simulated cluster's backup: that its reported health is true, and that a test restore is harmless.
 
-`BackupHealthChecker` makes the backup store lose objects, and cuts the shipping node off from it. In some runs a long
-outage follows the other faults. These rules must hold:
-1. `raftpay status` is not healthy for longer than REPORTED_S while a restore would fail or lack committed entries.
-2. If only the shipping node is cut off, another node ships within REPLACED_S.
+`BackupHealthChecker` makes the backup store lose objects, and disconnects the node that ships the log to the store.
+Some runs end with a long outage of the store. These rules must hold:
+1. If a restore would fail or lack committed entries, `raftpay status` reports a problem within REPORTED_S.
+2. If only the shipping node is disconnected, another node ships the log within REPLACED_S.
 3. Once the store answers again, the backup is complete and the status is healthy within REPAIRED_S.
 
-`RestoreTrial` restores the backup beside the running cluster, with production's own configuration, and pays in it. An
-operator who forgot `--copy` retries `raftpay open` until the store's outage ends, and only then follows the error's
-advice. These rules must hold:
-1. Only a cluster that was restored as a copy opens.
+`RestoreTrial` restores the backup with production's configuration while production runs, and writes to the restored
+cluster. Sometimes the operator forgets `--copy`, and keeps retrying `raftpay open` until the store's outage ends. The
+operator then restores again with `--copy`, as the error advises. These rules must hold:
+1. The restored cluster accepts writes only if it was restored with `--copy`.
 2. The restored cluster never writes or removes a backup object, so production is never fenced.
-3. The copy accepts test payments, but none from a client that has the addresses of both clusters.
+3. The copy accepts test writes, but none from a client that has the addresses of both clusters.
 """
 
 import asyncio
@@ -34,11 +34,12 @@ from raftpay.ledger.types import Account
 from raftpay.protocol import NodeStatus
 from raftpay.replica.epochs import Epoch
 
-# These three deadlines are the ones that docs/operate/backups.md promises.
+# docs/operate/backups.md promises these three deadlines: for reporting a broken backup, for replacing a node that
+# cannot ship the log, and for repairing the backup.
 REPORTED_S: Final = 60.0
 REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0
-# The status must stay unhealthy for this long after REPORTED_S has passed.
+# After REPORTED_S has passed, the check keeps watching this long that the status reports the broken backup.
 WATCHED_S: Final = 8.0
 RESTARTS_S: Final = (5.0, 15.0)
 POLL_S: Final = 0.5
@@ -93,7 +94,7 @@ class BackupHealthChecker:
             return
         if scenario.outage == EVERYONE:
             self._cut(EVERYONE)
-            # Pay only without a lease, because with a lease payments may have to wait for the backup store.
+            # With a lease, payments may stall while the store is unreachable, so pay only if there is no lease.
             if scenario.lease_s is None:
                 self._pay()
             self._watch()
@@ -106,7 +107,8 @@ class BackupHealthChecker:
         self._wait_until_whole("the backup is repaired", REPAIRED_S)
 
     def _watch(self) -> None:
-        """Check that the status turns unhealthy during a total outage of the store, if a restore would lack entries."""
+        """During a total outage of the store, check that the status reports a problem if a restore would lack
+        entries."""
         index, begun_s = self._first.world.invariants.commit_max, self._schedule.now_s
         restart_s = begun_s + self._rng.uniform(*RESTARTS_S)
         while (lasted_s := self._schedule.now_s - begun_s) < REPORTED_S + WATCHED_S:
@@ -164,9 +166,9 @@ ACCOUNT: Final = "a test"
 
 
 class RestoreTrial:
-    """Restores the backup beside the production cluster `first`, and checks that production is unaffected.
+    """Restores the backup into a second cluster, and checks that the production cluster `first` is unaffected.
 
-    `number` is the number in the name of the restored cluster's first node.
+    The restored nodes are numbered from `number` on: with 5, they are n5, n6 and n7.
     """
 
     def __init__(self, seed: int, first: SimCluster, backup: SimBackup, *, number: int) -> None:
@@ -191,7 +193,7 @@ class RestoreTrial:
             self._schedule.after(self._rng.uniform(*BEGINS_S), self._restore)
 
     def end_retries(self) -> None:
-        """Let the operator stop retrying and follow the error's advice, because the store's outage is over."""
+        """Let an operator who forgot `--copy` stop retrying `raftpay open`, and restore again with that option."""
         self._is_stubborn = False
 
     def close(self) -> None:
@@ -202,7 +204,7 @@ class RestoreTrial:
             self._operator.loop.die()
 
     def _restore(self) -> None:
-        # Half of the time, a firewall keeps the restored cluster from probing production.
+        # Half of the time, the restored cluster cannot probe whether production's nodes run, as behind a firewall.
         knock = self._rng.choice([self._first.knock, lambda _address: None])
         follows = self._rng.choice([None, STANDBY_CONFIG]) if self._is_copy else None
         site = BackupSite(self._backup.new_route(), self._backup.config, follows, knock, on_open=self._opening)

@@ -1,10 +1,11 @@
 """Simulates a run's backup: draws the scenario of what happens to it, and checks what can be restored from it.
 
-If the first cluster survives the run, its ledger is finally restored from what the backup store held at a random
-moment, as if all nodes had been lost then. These rules must hold:
-1. The restored ledger has every entry that a node reported as backed up or applied in synchronous mode, unless the
-   store lost objects. It has no entry that was never committed.
-2. Each entry gives the same results as on the nodes, and the restored ledger matches a replay of the log.
+The store's objects are copied at a random moment, as if all nodes had been lost then. A run without a failover ends by
+restoring the ledger from that copy. These rules must hold:
+1. The restored ledger has every entry that a node reported as backed up, or applied while the backup was synchronous.
+   This rule is waived if the store lost objects.
+2. The restored ledger has only committed entries. Each gives the same results as on the nodes, and the ledger matches a
+   replay of the log.
 3. `raftpay reconcile` lists exactly the transfers that the restored ledger lacks.
 4. With a lease, all missing transfers were acknowledged within one lease period, unless the store lost objects.
 """
@@ -42,10 +43,10 @@ from raftpay.replica.replica import ReplicaParts
 
 # This fraction of all runs has a backup.
 BACKUP_SHARE: Final = 0.2
-# The lease is longer than the time that a standby waits anyway, so that it makes a difference.
+# The lease must outlast the time that a standby waits even without a lease, or runs would not test the lease.
 LEASE_S: Final = 6.0
-# These weights favour a healthy backup store over each kind of failure. Runs with a failover or a lease use the higher
-# weight, because every step and every renewal must get through.
+# A healthy backup store is about this many times as likely as each kind of store failure. Runs with a failover or a
+# lease use HEALTHIER_WEIGHT, because they stall unless each step of the failover and each lease renewal succeeds.
 HEALTHY_WEIGHT: Final = 6
 HEALTHIER_WEIGHT: Final = 24
 SHIPPER: Final = "the node that ships"
@@ -78,7 +79,8 @@ class TrialKind(Enum):
 
 
 class QuietPeriod(Enum):
-    """A reason for a long but harmless silence of the primary, during which a standby must not promote itself."""
+    """A harmless reason why the primary seems silent for a long time. A standby must not promote itself because
+    of it."""
 
     OUTAGE = "the target fails both clusters"
     PAUSE = "the first cluster is stopped for maintenance"
@@ -99,21 +101,21 @@ class BackupScenario:
     ending: ScenarioEnding = ScenarioEnding.KEPT
     lease_s: float | None = None
     is_synchronous: bool = False
-    # The odds of a healthy backup store against each kind of failure, or 0 for no random failures.
+    # A healthy store is about this many times as likely as each kind of store failure. 0 turns those failures off.
     healthy_weight: int = 0
     # How the backup store answers the nodes that are cut off from it.
     cut: StoreCondition = StoreCondition.AWAY
     # Each pair gives a time at which the store loses objects, and the name prefix of those objects.
     losses: tuple[tuple[float, str], ...] = ()
-    # Each pair gives a start time and a duration for which the shipping node is cut off from the store.
+    # Each pair gives a start time and a duration for which the node that ships the log cannot reach the store.
     shipper_cuts: tuple[tuple[float, float], ...] = ()
     # Who is cut off from the store after all other faults are over: SHIPPER, EVERYONE, or "" for nobody.
     outage: str = ""
-    # Whether nodes are restarted during that outage.
+    # Whether nodes are restarted while `outage` cuts everyone off from the store.
     restarts: bool = False
     trial: TrialKind | None = None
-    # If true, the primary is stopped before a promotion or restore, and returns later. Otherwise it keeps running while
-    # cut off, which is safe only with a lease.
+    # If true, the primary is stopped before a promotion or restore, and returns later. If false, it keeps running but
+    # cannot reach the backup store. That is safe only with a lease, whose expiry stops the primary's writes.
     is_stopped: bool = False
     # How long the operator takes to react to the loss of the primary.
     noticed_s: float = 0.0
@@ -121,9 +123,10 @@ class BackupScenario:
     is_wrong: bool = False
     # Whether the standby promotes itself.
     is_armed: bool = False
-    # The harmless silence that precedes the disaster in a run with an armed standby, if any.
+    # Why the primary seems silent for a while before the real disaster, if it does. Only used with `is_armed`.
     quiet_period: QuietPeriod | None = None
-    # If set, every pause of a node freezes its machine in this way, and so does cutting off a running primary.
+    # If set, a pause fault freezes the node's whole machine in this way. A primary that keeps running during a disaster
+    # is frozen in the same way.
     suspend: SuspendKind | None = None
 
     @property
@@ -136,14 +139,14 @@ class BackupScenario:
 
 
 def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario | None:
-    """Draw the backup scenario for this seed, or return None if the run has no backup. A synchronous run has one."""
+    """Draw the seed's backup scenario, or return None for a run without a backup. `is_synchronous` forces a backup."""
     rng = random.Random(f"backup {seed}")
     if rng.random() >= BACKUP_SHARE and not is_synchronous:
         return None
     (ending,) = rng.choices([*ScenarioEnding], weights=[9, 4, 5, 2])
     is_kept = ending is ScenarioEnding.KEPT
     lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) or is_synchronous else None
-    # A successor learns of the lease from the lease object or from the saved states, so never lose both kinds.
+    # A failover must learn of the primary's lease from LEASES or STATES, so runs with one never lose STATES.
     kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
     return BackupScenario(
         ending=ending,
@@ -165,9 +168,9 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
     )
 
 
-# The final restore uses the store's content at a random time in this range, or at the end of a shorter run.
+# The store's objects are copied for the final restore at a time in this range, or when the run ends if that is sooner.
 LOST_S: Final = (3.0, 20.0)
-# The shipping interval is longer than usual, so that the log is often compacted before it is shipped.
+# The log is shipped to the backup only this often, so that entries are often compacted away before they are shipped.
 INTERVAL_S: Final = 1.0
 TARGET: Final = "s3://sim/backup"
 STANDBY_CONFIG: Final = StandbyConfig(TARGET)
@@ -184,7 +187,7 @@ class BackupSite:
     knock: Callable[[str], bool | None] = lambda _address: None
     # Is called with the index of the last entry that a node has reported as backed up.
     on_shipped: Callable[[int], None] = lambda _index: None
-    # Is called with the ledger's time and the new epoch when a leader proposes to open a closed ledger.
+    # Is called with the ledger's time and the new epoch when a leader proposes to open a read-only ledger for writes.
     on_open: Callable[[int, Epoch], None] = lambda _time, _epoch: None
     # Whether the nodes judge the backup's age by their own wall clocks, which may be wrong.
     has_own_clocks: bool = False
@@ -197,7 +200,7 @@ class BackupSite:
 
 
 class SimBackup:
-    """Holds the backup store of one run, and checks restores from it. `scenario` is None for a run without a backup."""
+    """Owns the backup store of one run, and checks restores from it. `scenario` is None for a run without a backup."""
 
     def __init__(
         self,
@@ -217,11 +220,11 @@ class SimBackup:
         self.config = BackupConfig(
             TARGET, lease_s=self.scenario.lease_s, interval_s=INTERVAL_S, synchronous=self.scenario.is_synchronous
         )
-        # Whether the store has lost an object that a restore may need.
-        # The highest log index that any node has reported as backed up.
+        # `shipped_index` is the highest log index that any node has reported as backed up. `has_lost` says whether the
+        # store has lost an object that a restore may need.
         self.shipped_index, self.has_lost = 0, False
-        # The store's objects at the moment of the assumed total loss, and the index they must reach (None for no
-        # promise).
+        # The store's objects as copied for the final restore, and the log index that this restore must reach. The index
+        # is None if the store had lost objects by then.
         self._left: tuple[dict[str, bytes], int | None] | None = None
         self._deleted: dict[str, bytes] = {}
         self._lost_s = math.inf
@@ -250,8 +253,11 @@ class SimBackup:
             route.is_sound = True
 
     def lose(self, kind: str) -> None:
-        """Delete a random one, the newest or all of the objects with this prefix, but never the record of a
-        successor. A synchronous backup also relies on the store to keep its marker and its tail."""
+        """Delete objects whose names start with `kind`: a random one, the newest, or all of them.
+
+        Objects that match _NEVER_LOST are kept, because raftpay's guarantees depend on them. They are the record of a
+        takeover, and the marker and log tail of a synchronous backup.
+        """
         names = [name for name in self.objects if name.startswith(kind) and not _NEVER_LOST.search(name)]
         if names and not self._is_over:
             lost = names if kind == LEASES else self._rng.choice([[self._rng.choice(names)], names[-1:], names])
@@ -277,8 +283,11 @@ class SimBackup:
 
     @contextmanager
     def restored(self) -> Iterator[Ledger | None]:
-        """Restore the ledger as after the loss of all nodes. The value is None if that fails or the run skips this
-        check."""
+        """Yield the ledger that a restore gives after the loss of all nodes.
+
+        Yield None if the run has no backup, or has a failover. Also yield None if the restore fails and that is no
+        violation, because nothing was backed up yet or the store has lost objects.
+        """
         if not self.is_used or self.scenario.ending is not ScenarioEnding.KEPT:
             yield None
             return
@@ -295,10 +304,9 @@ class SimBackup:
 
     @contextmanager
     def rebuilt(self, objects: dict[str, bytes], *, accepts_gap: bool = True) -> Iterator[RebuiltLedger | str]:
-        """Rebuild the newest ledger from these backup objects. The value is an error message if `raftpay restore` would
-        fail.
+        """Yield the newest ledger that these backup objects give, or the error message if `raftpay restore` would fail.
 
-        With `accepts_gap`, a gap in the log ends the restore early instead of failing it, as the error message offers.
+        With `accepts_gap`, a gap in the backed-up log is no error: the restore stops at the gap.
         """
         backups = BackupRepository(
             StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
@@ -336,7 +344,8 @@ class SimBackup:
         self._invariants.restored_digests.setdefault(state.index, state.replica.ledger.state_digest())
 
     def check_lease(self, history: RequestHistory, time: int) -> None:
-        """Check that the acknowledged writes after the ledger time `time`, which were lost, span at most one lease."""
+        """Check that the writes lost by a restore to the ledger time `time` were acknowledged within one lease
+        period."""
         lease_s, end_s = (
             self.scenario.lease_s,
             self._lost_s if self.scenario.ending is ScenarioEnding.KEPT else math.inf,
@@ -355,7 +364,8 @@ class SimBackup:
     def check_missing(self, whole: Ledger, restored: Ledger) -> None:
         """Check that reconcile reports exactly the transfers of the complete ledger `whole` that `restored` lacks."""
         query = TransferQuery(limit=QUERY_LIMIT_MAX)
-        # Skip the successors of holds, because replaying the request that created one also recreates it.
+        # Skip the transfers that the ledger itself made to reserve the rest of a hold. Reconcile does not list them,
+        # because replaying the client's request makes them again.
         ids = [one.id for records in pages(whole.query_transfers, query) for one in records if not one.is_successor]
         kept = {record.id for records in pages(restored.query_transfers, query) for record in records}
         found = compare_transfers(whole, restored, certain_until=whole.time, now_ns=whole.time)

@@ -35,7 +35,7 @@ def _is_record_of(found: TransferRecord, sent: Transfer) -> bool:
 
 
 class ClientHistory:
-    """Holds every transfer that was sent in one run, with the last answer that the client got for it."""
+    """Records every transfer that was sent in one run, with the last answer that the client got for it."""
 
     def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
@@ -51,7 +51,7 @@ class ClientHistory:
         self.last_refused: tuple[Transfer, CreateTransferResult] | None = None
         # The ids of the transfers that were sent again after they had been answered.
         self._repeated: set[str] = set()
-        # Whether another cluster has taken over without the latest payments, which excuses some inconsistent answers.
+        # True once another cluster has taken over without the latest payments. Answers may then contradict each other.
         self.has_lost_writes = False
         # The first and the latest ledger time in any answer, in nanoseconds. Both are 0 before the first answer.
         self.first_time = self.latest_time = 0
@@ -86,8 +86,8 @@ class ClientHistory:
         self.last_transaction = transaction
 
     def note_repeat(self, transfers: Sequence[Transfer]) -> None:
-        """Record that these transfers are about to be resent. A cluster that lost their refusal may then accept
-        them."""
+        """Record that these transfers are about to be resent. If a failover lost their refusal, they may now
+        succeed."""
         self._repeated.update(transfer.id for transfer in transfers)
 
     def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
@@ -109,8 +109,8 @@ class ClientHistory:
             )
 
     def check(self, ledger: Ledger, lost: Container[str]) -> None:
-        """Check every last answer against the final ledger, in which the ids in `lost` may be missing. Raises
-        ViolationError."""
+        """Check every last answer against the final ledger. `lost` has the ids of the transfers that a failover
+        lost."""
         ids = [transfer_id for transfer_id, is_made in self._is_made.items() if is_made is not None]
         for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
             transfer, words = self._sent[transfer_id]

@@ -39,7 +39,7 @@ class ClientOperation(msgspec.Struct, eq=False):
     transfers: list[Transfer] = []
     accounts: list[Account] = []
     ask: ClientAction | None = None
-    # The id of a hold that this operation creates, and that a later operation may post or void.
+    # The id of the hold that this operation creates, if any. A later operation may post or void that hold.
     pending: str = ""
     transaction: Transaction | None = None
 
@@ -52,7 +52,7 @@ class OperationSource(Protocol):
         ...
 
     def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
-        """Record that a payer has finished an operation. `is_made` says whether it took effect or was answered."""
+        """Record that a payer has finished an operation. `is_made` is false if it was refused or given up."""
         ...
 
     def next_beat_s(self) -> float:
@@ -60,7 +60,7 @@ class OperationSource(Protocol):
         ...
 
     def note_loss(self, program: "ClientProcess") -> None:
-        """Handle a client's report that the ledger has lost payments, after which the process needs a new client."""
+        """Restart `program` with a new client, because its client has reported that the ledger lost payments."""
         ...
 
 
@@ -83,7 +83,7 @@ class ClientProcess:
         self._start()
 
     def split_lists(self, part_events: int) -> None:
-        """Make the client split lists of transfers into parts of `part_events`, far smaller than the real parts."""
+        """Make the client send each list of transfers in parts of `part_events`, so that even short lists are split."""
         self.client.transfer_creation.kind = self._transfers = replace(TRANSFER_EVENTS, part_events=part_events)
 
     def _start(self) -> None:

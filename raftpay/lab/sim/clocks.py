@@ -13,16 +13,19 @@ import msgspec
 from raftpay.lab.sim.trace import SimTrace
 
 RIGHT_S: Final = 0.3
-# This allows for drift: monotonic clocks are off by up to 3%, and a reading of a peer's clock may be seconds old.
+# The timestamp check tolerates this much extra error from clock drift. Monotonic clocks run up to 3% fast or slow, and
+# a node's last reading of a peer's clock may be seconds old.
 DRIFT_S: Final = 0.7
-# A delayed follower or message can make a new leader's timestamps lag by up to this much.
+# The timestamp check lets a timestamp lag by this much more, because slow followers or messages can hold back the time
+# of a new leader.
 LATE_S: Final = 8.0
-# A wrong clock is off by about one of these amounts. A machine without a clock battery starts in 1970, or worse.
+# A wrong clock is off by about one of these amounts. The largest cover machines that boot in 1970 or at a random date.
 SIZES_S: Final = (0.001, 2.0, 20.0, 3600.0, 86_400.0 * 365, 86_400.0 * 365 * 400)
 _time_of: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
-# A leader that is cut off right after reading a wrong clock believes it for this long, until the leader steps down.
+# A corrected clock still counts as wrong for this long. A leader that read it and was then cut off keeps using that
+# reading until it steps down.
 BELIEVED_S: Final = 2.0
 
 
@@ -36,7 +39,7 @@ class HasWallClock(Protocol):
 
 
 def begin(rng: random.Random, seed: int, members: Sequence[HasWallClock]) -> None:
-    """Give each node a slightly different but correct clock, and choose the configured limit of clock error."""
+    """Start each node's wall clock within RIGHT_S of the true time, and draw the run's `clock_error_max_s` setting."""
     error_max_s = random.Random(f"clocks {seed}").choice([3.0, 10.0])
     for member in members:
         member.clock_error_max_s = error_max_s
@@ -46,9 +49,10 @@ def begin(rng: random.Random, seed: int, members: Sequence[HasWallClock]) -> Non
 def set_wrong(
     members: Sequence[HasWallClock], member: HasWallClock, rng: random.Random, now_s: Callable[[], float]
 ) -> Callable[[], None] | None:
-    """Set one node's clock wrong and return a function that fixes it, or return None if too many clocks are wrong.
+    """Set one node's clock wrong and return a function that corrects it. Return None if too many clocks are wrong.
 
-    Only a run with five nodes may have two wrong clocks, because in runs with four or six the membership changes.
+    Two clocks may be wrong at once only if `members` has five nodes. With four or six, one node is there to be added
+    later, so the membership changes during the run.
     """
     wrong = {member.name} | {
         other.name
@@ -69,8 +73,8 @@ def set_wrong(
 def check(trace: SimTrace, member: HasWallClock, payload: bytes, now_ns: int, *, suspended_s: float) -> None:
     """Check that a proposed command's timestamp is close to the true time, whatever the leader's clock shows.
 
-    This ensures that a hold expires at most `clock_error_max_s` too early. A leader that was suspended may lag by the
-    length of the suspend, until its followers report their clocks again.
+    Timestamps decide when holds expire, so this ensures that no hold expires more than `clock_error_max_s` early. A
+    leader's timestamps may also lag by `suspended_s`, the time for which its machine was frozen.
     """
     ahead_s = (_time_of.decode(memoryview(payload)[1:])[0] - now_ns) / 1e9
     reach_s = member.clock_error_max_s / 2 + RIGHT_S + DRIFT_S

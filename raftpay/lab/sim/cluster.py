@@ -149,8 +149,10 @@ class SimCluster:
         )
 
     def _is_replacing(self) -> bool:
-        """Return whether a spare's replacement of a voter is unfinished or unlogged. With a corrupt disk,
-        return False."""
+        """Return whether a spare is still replacing a voter, or a replacement still lacks its audit event.
+
+        The result is always False while a node has a corrupt disk.
+        """
         leader = leader_of(self.members) if self.world.layout.spares else None
         if leader is None or leader.process is None or any(member.is_corrupt for member in self.members):
             return False
@@ -165,9 +167,8 @@ class SimCluster:
         return [member for member in self.members if member.name in present or not present]
 
     def unrepaired(self) -> list[str]:
-        """Describe each damaged file that scrubbing has yet to repair, and each corrupt balance that is still
-        unnoticed."""
-        # Skip removed nodes, because they get neither digests to compare nor copies to repair from.
+        """Describe each damaged file that is not repaired yet, and each corrupted balance that is not noticed yet."""
+        # Skip removed nodes, because no peer tells them of a wrong ledger or sends them files for a repair.
         present = self.present()
         processes = [(member.name, member.process) for member in present if member.is_scrubbed]
         return [f"{member.name}: a balance in its memory" for member in present if is_altered(member)] + [
@@ -203,8 +204,7 @@ def restored_cluster(
     *,
     is_copy: bool = False,
 ) -> SimCluster:
-    """Build a cluster from a restored ledger, without starting it. Raises Rejected if the backup is still
-    nearly empty."""
+    """Build an unstarted cluster from a restored ledger. Raises Rejected if the backup holds too little so far."""
     trace = first.invariants.trace
     shared = {index: entry for index, entry in first.invariants.committed.items() if index <= state.index}
     own = SimWorld(
@@ -232,6 +232,6 @@ def restored_cluster(
 
 
 def program_for(world: SimWorld, address: str, names: Sequence[str], rng: random.Random) -> ClientProcess:
-    """Create an extra client process at `address` for the named nodes, with a history separate from the payers'."""
+    """Create an extra client process at `address` for the named nodes. It records answers in its own history."""
     trace, nodes = world.invariants.trace, [*map(client_address, names)]
     return ClientProcess(address, nodes, rng, sockets=world.sockets, client_history=ClientHistory(trace), trace=trace)

@@ -1,10 +1,10 @@
 """Silently corrupts a simulated node's files or its memory, on behalf of faults.py.
 
-A disk fault flips a bit, makes sectors unreadable, or misdirects a write. The node must then either report the damage
-and stay down, or not need the damaged data. It must never vote without entries that it has acknowledged.
+A disk fault flips a bit, makes sectors unreadable, or misdirects a write. If the node needs the damaged data, it must
+report the damage and stay down. It must never vote while it lacks entries that it has acknowledged.
 
-The memory fault changes one balance, and checks that the node notices. Clients never query that account, so the node's
-answers until it stops are not checked for it.
+The memory fault changes one account's balance, and checks that the node notices and stops. It picks an account that
+clients never query, because the node would give wrong answers about that account until it stops.
 """
 
 import random
@@ -17,18 +17,17 @@ from raftpay.lab.sim.trace import SimTrace
 from raftpay.storage.disk import SECTOR_BYTES
 
 HEADER_BYTES = 64
-# The last this many bytes of a journal cover its newest record and a little more.
+# Damage that aims at a journal's newest record lands within this many bytes before the end of the used part.
 NEWEST_BYTES = 600
 # A misdirected write comes after at most this many correct writes.
 WRITES_BEFORE_MAX = 40
-# A misdirected entry must land at least this far ahead, so that the next write does not overwrite it.
+# `misdirect_newest` puts an entry at least this far past its right place, so that the next write leaves it intact.
 AHEAD_BYTES = 4096
 KEEPS_RUNNING_SHARE = 0.8
 
 
 def flip_bit(member: SimNode, rng: random.Random) -> None:
-    """Flip a random bit in one of a node's files. Do not combine this with a power loss, which makes damage
-    ambiguous."""
+    """Flip a random bit in one of a node's files. Do not also cut the power: the flip could pass for a torn write."""
     place = _place(member, rng)
     if place is not None:
         name, offset = place
@@ -38,7 +37,8 @@ def flip_bit(member: SimNode, rng: random.Random) -> None:
 
 
 def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | None = None) -> None:
-    """Flip a bit in the leader's newest snapshot, preferring a file of it that the follower `asker` lacks."""
+    """Flip a bit in the leader's newest snapshot. Prefer one of the snapshot's files that the follower `asker`
+    lacks."""
     process = leader.process
     newest = process.snapshots.newest if process is not None and process.is_open else None
     if newest is None:
@@ -50,7 +50,7 @@ def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | N
 
 
 def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> bool:
-    """Flip a bit in an entry that the leader must read from disk for this follower. Return whether there was one."""
+    """Flip a bit in an entry that `follower` lacks and the leader has only on disk. Return False if there is none."""
     process = leader.process
     if process is None or not process.is_open:
         return False
@@ -96,11 +96,10 @@ def misdirect(member: SimNode, rng: random.Random, trace: SimTrace, landed: Call
 
 
 def misdirect_newest(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
-    """Make an upcoming journal entry land further on in its segment, and cut the power before the superblock records
-    it.
+    """Make an upcoming journal entry land too far on in its segment file, and cut the power right afterwards.
 
-    Then only the misplaced entry shows that this was not a torn write. Nothing may overwrite that entry, so the segment
-    must have spare space, and the power fails before much else is written.
+    The journal's superblock has not recorded the entry by then. So only the misplaced copy tells recovery that this is
+    damage, not a torn write. To keep that copy intact, the fault waits for a segment with enough free space.
     """
 
     def behind(offset: int, size: int) -> int:
@@ -135,8 +134,8 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     if not names:
         return None
     name = rng.choice(names)
-    # A preallocated journal is mostly zeros, so aim at its used part, and often at its end, where damage resembles a
-    # torn write.
+    # Aim at the used part of the file, because a preallocated journal is mostly zeros. Often aim at the end of that
+    # part, where damage is hard to tell from a torn write.
     used, way = disk.used_bytes(name), rng.random()
     if used == 0 or way < 0.1:
         return name, rng.randrange(disk.open(name).size())
@@ -144,11 +143,10 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     return name, rng.randrange(first, used)
 
 
-# Without other faults, a node may answer from a diverged ledger for at most this long. Time without any answers does
-# not count: either nobody is paying, or the correct, up-to-date nodes are not a majority. Nor does time in which the
-# node lags, because it then has no new entry at which to compare digests.
+# A node with a corrupted balance must notice within this time, if no other fault is active. Nodes notice by comparing
+# ledger digests at new log entries. So time counts only while the cluster answers clients and the node keeps up.
 DETECTION_S_MAX: Final = 2.5
-# The check for new answers runs at this interval, which is about how often payers start an operation.
+# The time towards DETECTION_S_MAX is counted in steps of this length, which is about how often a payer sends a request.
 POLL_S: Final = 0.25
 IMPOSSIBLE_ALTERATIONS: Final = {("alter", role) for role in ("leader", "candidate", "down")}
 
@@ -156,8 +154,8 @@ IMPOSSIBLE_ALTERATIONS: Final = {("alter", role) for role in ("leader", "candida
 def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]], under_way: Sized) -> bool:
     """Flip a bit of one balance in a follower's memory, and return whether that was possible.
 
-    A leader is never chosen, because others might fetch its snapshot. `struck` counts the faults so far and `under_way`
-    holds the active ones, so that the detection deadline applies only while no other fault interferes.
+    Leaders are exempt, because other nodes might fetch the corrupted state in a snapshot. DETECTION_S_MAX is enforced
+    only while no other fault interferes: `struck` counts the faults so far, and `under_way` has the active ones.
     """
     process = member.process
     # Skip runs with a backup, because a corrupt state that reached the backup would need manual removal.

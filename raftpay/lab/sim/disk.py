@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.disk import SECTOR_BYTES, DiskFile, unreadable_error
 
-# A processor stores this many bytes atomically, so writes are torn only at multiples of it.
+# Writes are torn only at multiples of this size, because a processor stores this many bytes atomically.
 WORD_BYTES = 8
 # A disk with at least this capacity never fills up.
 PLENTY_BYTES = 1 << 40
@@ -41,7 +41,7 @@ class SimDelays:
 
 
 class _Inode:
-    """Holds the content of one simulated file, with its unsynced writes and injected faults."""
+    """The content of one simulated file, with its unsynced writes and injected faults."""
 
     __slots__ = (
         "bad_sectors",
@@ -91,7 +91,7 @@ class _Inode:
         self.miss(right, offset)
 
     def miss(self, data: bytes, offset: int) -> None:
-        """Record that a fault-free disk would have `data` at `offset`."""
+        """Mark as corrupt each byte from `offset` on that differs from `data`, which is what should be there."""
         for place, byte in enumerate(data, offset):
             if byte != (self.data[place] if place < len(self.data) else 0):
                 self.wrong[place] = byte
@@ -200,7 +200,7 @@ class SimFile:
             inode.write(data, offset)
 
     def begin_flush(self, size: int, offset: int) -> None:
-        """Do nothing, because any write may reach the simulated disk early anyway."""
+        """Do nothing, because any unsynced write may survive a simulated power loss, with or without an early flush."""
 
     def preallocate(self, size: int) -> None:
         self._check_alive()
@@ -254,7 +254,7 @@ class SimDisk:
         self.elapsed_s = 0.0
         # The scheduled misdirected write: how many writes precede it, where it lands, and which writes qualify.
         self._misdirection: tuple[int, Landing, Callable[[str, int], bool]] | None = None
-        # `operations` counts the requested changes, for `interrupt`. `strikes` counts the injected corruptions.
+        # `operations` counts the disk changes, so that `interrupt` can fail a given one. `strikes` counts corruptions.
         self.operations = self.strikes = 0
         self.crashes = 0
         self._on_delay, self._on_interruption = on_delay, on_interruption
@@ -288,7 +288,7 @@ class SimDisk:
         return sorted({name[len(prefix) :].split("/")[0] for name in self._names if name.startswith(prefix)})
 
     def make_folder(self, folder: str) -> None:
-        """Do nothing: a simulated folder is only a prefix of names, and is durable with its first file."""
+        """Do nothing, because a simulated folder is only a prefix of file names. It is durable once a file in it is."""
 
     def rename(self, old: str, new: str) -> None:
         self.check_step()
@@ -342,7 +342,8 @@ class SimDisk:
         return not unsynced or (stop is not None and all(offset >= stop for offset, _, _ in unsynced))
 
     def used_bytes(self, name: str) -> int:
-        """Return the file's size without trailing zeros, ignoring what a misdirected write left beyond its end."""
+        """Return the file's size, not counting trailing zeros or any bytes that a misdirected write put past
+        its end."""
         return min(len(self._names[name].data), self._names[name].size)
 
     def crash(self) -> None:
@@ -358,7 +359,7 @@ class SimDisk:
             _apply(change, self._synced_names)
         self._unsynced = []
         self._names = dict(self._synced_names)
-        # Torn writes use their own random generator, because most tears change nothing.
+        # A separate generator decides where writes tear, so that those draws do not shift the disk's other draws.
         tears = random.Random(f"tears {self._seed} {self.crashes}")
         for inode in self._names.values():
             inode.crash(self.rng, tears)
@@ -399,7 +400,7 @@ class SimDisk:
         )
 
     def is_damaged(self, name: str) -> bool:
-        """Return whether the file is corrupt, or could be after a power failure. A missing file is not."""
+        """Return whether the file is corrupt, or could be after a power failure. Return False for a missing file."""
         inode = self._names.get(name)
         return inode is not None and inode.is_damaged
 
@@ -422,8 +423,8 @@ class SimDisk:
     ) -> None:
         """Schedule one write, after `after` correct ones, to land silently in the wrong place.
 
-        Both functions take the write's file and offset. `landing` returns where the write goes, or None to drop it.
-        `is_wanted` says whether the write may be chosen. Passing None for `landing` cancels the schedule.
+        `landing` returns where the write goes, or None to drop it. `is_wanted` says whether a write may be chosen. Both
+        are called with the write's file and offset. Passing None for `landing` cancels the schedule.
         """
         self._misdirection = None if landing is None else (after, landing, is_wanted)
 

@@ -1,14 +1,17 @@
-"""Simulates a second cluster, the successor, which takes over the ledger from the primary by switchover, promotion or
-restore.
+"""Simulates a failover, in which a second cluster (the successor) takes over the ledger from the primary.
 
-A standby is filled from the backup early, and follows it under faults of its own. Sometimes it starts with a corrupted
-ledger. A simulated operator later makes it take over, or restores the backup instead, and follows the advice in errors.
-Before a promotion or restore, the primary is either stopped, or cut off from the backup store, which needs a lease. It
-returns afterwards. Payers know both clusters, and one straggler knows only the primary. These rules must hold:
-1. Once the successor may open, the primary acknowledges nothing that the successor lacks, and finally closes its
-   ledger.
-2. The successor has all of the primary's writes up to the time that it reports, and none after. Payers are told so, and
-   `raftpay reconcile` lists exactly what is missing.
+Usually the successor is a standby, which is restored from the backup early in the run and then follows that backup. It
+suffers faults of its own, and sometimes starts with a corrupted ledger. A simulated operator later switches over to it
+or promotes it, and follows the advice in any error. In other runs the operator restores a new cluster instead.
+
+Before a promotion or restore, the primary is stopped or, if it has a lease, only cut off from the backup store. It
+comes back after the takeover. The payers know both clusters, and one more client knows only the primary.
+
+These rules must hold:
+1. Once the successor may accept writes, the primary acknowledges nothing that the successor lacks. In the end the
+   primary closes its ledger for writes.
+2. The successor reports a recovery time, and has exactly the primary's writes up to that time. Payers are told of the
+   loss, and `raftpay reconcile` lists exactly what is missing.
 3. With a lease, all missing writes were acknowledged within one lease period, unless the store lost log blocks.
 4. A corrupted standby ledger is noticed.
 5. The successor obeys every rule of a normal cluster, serving the same payers.
@@ -48,16 +51,18 @@ from raftpay.replica.epochs import Epoch
 NODES: Final = 3
 FILLED_S: Final = 1.5
 SWITCHED_S: Final = (3.0, 5.0)
-# A disaster comes earlier in a run than a switchover, because the successor then has to wait for the lease.
+# The primary is lost at a time in this range. That is earlier than a switchover, to leave time for the lease to expire.
 DISASTER_S: Final = (2.0, 3.0)
-# In this fraction of promotions the standby is spared faults while it waits, because each new leader restarts the wait.
+# In this fraction of disasters, no fault strikes the successor while it waits to take over. Otherwise it would rarely
+# finish, because each new leader starts the wait again.
 PEACEFUL: Final = 0.7
 WAITED_S: Final = 13.0
 CLOSING_S: Final = 4.0
-# In a fault plan, this time stands for the moment when an armed standby decides. No real run lasts this long.
+# Faults that are to follow an armed standby's decision to promote itself are planned from this placeholder time on,
+# which no run reaches. They are moved to the real time of the decision once that is known.
 DECIDED_S: Final = 1000.0
 DRIFT: Final = 0.02
-# A restored cluster opens only after the primary has been silent for this long.
+# A restored cluster accepts writes only after the primary has been silent for this long.
 SILENCE_S: Final = 30.0
 # The operator gives the primary this long to repair a gap in its backup.
 WAIT_TIMEOUT_S: Final = 15.0
@@ -76,7 +81,7 @@ class SimStandby:
     """Plays the operator of a successor cluster, which takes over the ledger from the primary cluster `first`."""
 
     def __init__(self, seed: int, first: SimCluster, backup: SimBackup, *, number: int) -> None:
-        """`number` is the number in the name of the successor's first node."""
+        """The successor's nodes are numbered from `number` on: with 5, they are n5, n6 and n7."""
         self._rng = random.Random(f"standby {seed}")
         self._first, self._backup, self._scenario = first, backup, backup.scenario
         self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
@@ -85,9 +90,9 @@ class SimStandby:
         self.planned: list[Fault] = []
         # The successor cluster, or None until its data directories are filled.
         self.cluster: SimCluster | None = None
-        # The epoch with which the successor's ledger was opened, or None before the takeover.
+        # The epoch in which the successor began to accept writes, or None before the takeover.
         self.epoch: EpochInfo | None = None
-        # Whether the successor is a plain restore, which follows no primary and needs `raftpay open`.
+        # True if the successor is restored once and then opened with `raftpay open`, instead of being a standby.
         self.is_restored = backup.scenario.ending is ScenarioEnding.RESTORE
         self._programs: list[ClientProcess] = []
         self._begun, self._has_drift = BOOTSTRAPPED, False
@@ -95,7 +100,7 @@ class SimStandby:
         self._is_wrong, self._is_over, self._is_back = backup.scenario.is_wrong, False, False
         # The bootstrap id that an error told the operator to pass to `raftpay open --replace`.
         self._replaces: int | None = None
-        # The time at which the operator was first advised to restore anew.
+        # The time at which the operator was first advised to discard the standby and restore the backup again.
         self._advised_s: float | None = None
         self.unattended = ArmedStandby(seed, first, backup, lambda: self.cluster)
 
@@ -105,12 +110,12 @@ class SimStandby:
 
     @property
     def freezes_first(self) -> bool:
-        """Return whether the primary ends with entries that it never applies, as a synchronous one does."""
+        """Return whether the primary may end with unapplied entries, as after a failover with a synchronous backup."""
         return self.is_used and self._scenario.is_synchronous
 
     @property
     def waits_s(self) -> float:
-        """Return how much longer the successor may take to open than a normal cluster takes to recover."""
+        """Return the extra seconds that this run's recovery may take, because the successor has to take over first."""
         scenario, lease_s = self._scenario, self._scenario.lease_s or 0.0
         waits_s = (
             scenario.noticed_s + lease_s + CLOSING_S + 2 * BACK_S[1]
@@ -153,15 +158,14 @@ class SimStandby:
         for program in self._programs:
             program.loop.die()
 
-    # ---- filling the successor from the backup
+    # ---- restoring the successor from the backup
 
     def _fill(self) -> None:
-        """Fill the successor's data directories as `raftpay restore` does and start its nodes, retrying until that
-        works."""
+        """Restore the successor's data directories from the backup and start its nodes. On failure, retry later."""
         with self._backup.rebuilt(self._backup.objects, accepts_gap=self.is_restored) as state:
             cluster = None if isinstance(state, str) else self._try_fill(state)
         if cluster is None:
-            # The primary is gone and cannot repair its backup, so the operator must undelete the lost objects.
+            # A primary that is cut off from the store cannot repair its backup, so the operator undeletes lost objects.
             if EVERYONE in self._backup.route.cuts:
                 self._backup.undelete()
             self._schedule.after(RETRY_S if not self._backup.has_lost else 5 * RETRY_S, self._fill)
@@ -176,8 +180,8 @@ class SimStandby:
     def _try_fill(self, state: RebuiltLedger) -> SimCluster | None:
         """Build the successor from a restored ledger, or return None if the backup is still nearly empty."""
         ledger, route = state.replica.ledger, self._backup.new_route()
-        # Do not corrupt the ledger after the faults end, because an idle cluster compares digests only every ten
-        # seconds.
+        # Do not corrupt the ledger once the faults are over. An idle cluster compares ledger digests only every ten
+        # seconds, so it would notice too late.
         self._is_wrong = self._is_wrong and not self._is_over
         if state.index <= BOOTSTRAP_INDEX or (self._is_wrong and not ledger.account_count):
             return None
@@ -200,7 +204,7 @@ class SimStandby:
         return cluster
 
     def _knock(self, address: str) -> bool | None:
-        """Probe a node of the primary. Return None if the primary is running but cut off, and so is unreachable."""
+        """Return whether a node of the primary runs at `address`, or None if the primary runs but is unreachable."""
         return (
             None
             if EVERYONE in self._backup.route.cuts and not self._scenario.is_stopped
@@ -221,7 +225,8 @@ class SimStandby:
         self._schedule.after(RETRY_S, self._look, cluster)
 
     def _follow_advice(self, cluster: SimCluster | None, advice: str) -> None:
-        """If the advice says to restore anew, shut the standby down permanently and fill a new one from the backup."""
+        """If the advice says to restore the backup again, shut the standby down for good and restore a new
+        successor."""
         if cluster is None or cluster is not self.cluster or not (ANEW in advice or RESTORE in advice):
             return
         self._advised_s = self._advised_s or self._schedule.now_s
@@ -229,7 +234,7 @@ class SimStandby:
             return
         self._trace.note("the operator heeds", advice)
         cluster.retire()
-        # A lost primary cannot repair a gap in its backup, so a new standby would be stuck too. Restore instead.
+        # A lost primary cannot repair a gap in its backup, so a new standby would be stuck too. Do a plain restore.
         is_lost = WAIT in advice and EVERYONE in self._backup.route.cuts
         self.cluster, self._is_wrong, self.is_restored = None, False, RESTORE in advice or is_lost
         self._note_name(advice)
@@ -306,9 +311,10 @@ class SimStandby:
             self._client_history.has_lost_writes = self._scenario.accepts_loss or self.is_restored
             return
         keeps_lineage = epoch.lineage == 0
-        # Until it opens, a restored ledger has a lineage of its own, so its readers may have been told of a loss.
+        # A restored ledger counts as a new history (lineage) until it opens, so it may have told readers of a loss.
         self._client_history.has_lost_writes = self.is_restored
-        # A restore may stop at a gap, or come before the last blocks. Then it must begin a new lineage.
+        # A standby must keep the primary's lineage, which means that nothing was lost. A restore is exempt, because it
+        # may stop at a gap in the log or miss the last blocks.
         if not self.is_restored and not keeps_lineage:
             raise self._trace.violated("a synchronous failover keeps the lineage", f"the standby opens with {epoch}")
         if keeps_lineage or not self._backup.has_lost:
@@ -364,8 +370,7 @@ class SimStandby:
         return not self.is_used or (self._is_back and self.cluster is not None and self.cluster.is_caught_up())
 
     def unrepaired(self) -> list[str]:
-        """Describe what is still wrong: unrepaired damage on the successor, or a ledger still open on the old
-        primary."""
+        """Describe each remaining problem: damage on the successor, or an old primary that is still open for writes."""
         if self.cluster is None:
             return []
         processes = [member.process for member in self._first.present()]
@@ -395,7 +400,7 @@ class SimStandby:
                 is_kept = now is not None and now.timestamp == then.timestamp
                 if now is None:
                     lost.add(then.id)
-                # An audit event carries the timestamp of the previous entry, and has its own time in its id.
+                # Take an audit event's time from its id, because its `timestamp` is that of the previous entry.
                 time = (
                     AuditRecord.of(then.id, then.reference).time
                     if then.debit_account == AUDIT_ACCOUNT

@@ -9,13 +9,13 @@ from raftpay.lab.sim import slow_nodes, volume_faults
 
 # The mean time between two faults within a burst of faults, which is called a storm.
 PAUSE_S: Final = 0.45
-# The `exile` fault isolates a leader long enough for a new leader to write conflicting entries.
+# The `exile` fault isolates a leader for a time in this range, enough for a new leader to write conflicting entries.
 EXILE_S: Final = (0.5, 2.5)
-# This time marks a fault that strikes after the clients are done, when no load or other fault can hide its effect.
+# A fault with this start time strikes after the clients are done, when no load or other fault can hide its effect.
 AT_THE_END_S: Final = float("inf")
 LAST_KINDS: Final = ("kill", "power", "blackout", "wipe", "wipe")
-# Faults come in bursts (storms), and most runs have fault-free lulls between them, because a cluster that never
-# recovers commits nothing that it could lose.
+# Faults come in bursts (storms) that last a time in this range. Most runs have a fault-free lull between two storms, so
+# that the cluster commits entries which later faults could lose.
 STORM_S: Final = (0.8, 3.0)
 LULL_S: Final = (0.5, 2.0)
 # This fraction of runs uses only a few kinds of fault, which then strike often and overlap ("swarm testing").
@@ -47,8 +47,7 @@ class Fault:
 
 
 def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
-    """Draw faults of these kinds between `first_s` and `last_s`. Each run gets its own mix of kinds and its own
-    pace."""
+    """Draw faults of these kinds between `first_s` and `last_s`. The mix and the rate of faults differ by run."""
     others = [kind for kind in kinds if kind in volume_faults.KINDS]
     has_sickness = slow_nodes.KIND in kinds
     kinds = [kind for kind in kinds if kind not in (*volume_faults.KINDS, slow_nodes.KIND)]

@@ -1,7 +1,7 @@
 """Injects the planned faults into a simulated cluster: crashes, partitions, disk damage, wrong clocks and more.
 
 The plan is a list, so that a failing run can be shortened by leaving faults out. A fault's victim is chosen only when
-it strikes, and coverage is counted by the victim's role at that moment.
+it strikes. Coverage is counted by the victim's Raft role at that moment.
 """
 
 import random
@@ -49,15 +49,15 @@ KINDS: Final = {
     slow_nodes.KIND: "for seconds a process is starved, or all its links or its disk are slow",
 }
 ROLES: Final = ("leader", "follower", "candidate", "down")
-# This fraction of pauses models long work, which a leader announces to its followers beforehand.
+# In this fraction of pause faults, a leader first warns its followers that it will be busy with long work.
 ANNOUNCED_PAUSES: Final = 0.25
 # These pairs of fault and role cannot occur. For example, a node that is down cannot be paused.
 IMPOSSIBLE: Final = {
     (kind, "down") for kind in ("pause", "stall", "sick", "misdirect", "transfer")
 } | corruption.IMPOSSIBLE_ALTERATIONS
-# A restarted follower asks for a snapshot within this time, if it needs one at all.
+# A restarted follower that needs a snapshot asks for it within this time.
 FETCH_S_MAX: Final = 1.5
-# A follower is kept down for at most this long, waiting for the leader to compact the entries that it lacks.
+# To make a follower need a snapshot, it is kept down until the leader compacts its log, but at most this long.
 BEHIND_S_MAX: Final = 4.0
 # A fault that waits for the leader to compact its log checks at this interval.
 POLL_S: Final = 0.1
@@ -67,8 +67,7 @@ RECALLED_S_MAX: Final = 4.0
 
 
 class FaultInjector:
-    """Carries out a fault plan. The method `_<kind>` injects each kind of fault, and may return a function that ends
-    it."""
+    """Carries out a fault plan. Each kind has a method `_<kind>`, which may return a function that ends the fault."""
 
     def __init__(
         self,
@@ -88,12 +87,12 @@ class FaultInjector:
         self._on_restart = on_restart
         # Counts the faults that had an effect, by kind and by the victim's role.
         self.coverage: Counter[tuple[str, str]] = Counter()
-        # The function that ends each active fault, by fault number. Any that remain are called at the end of the run.
+        # For each active fault's number, the function that ends it. `stop` calls all that remain.
         self._endings: dict[int, Callable[[], None]] = {}
         self._is_over = False
         self._has_missed = False
         self._last: list[Fault] = []
-        # This node must not be killed at the end, because its memory holds the last good copy of some data.
+        # The last faults must not kill this node, because its memory holds the only good copy of some data.
         self._spared: SimNode | None = None
 
     def start(self, faults: Sequence[Fault]) -> None:
@@ -116,7 +115,7 @@ class FaultInjector:
 
     @property
     def is_busy(self) -> bool:
-        """Return whether an old copy of a data directory has yet to be put back, or to be noticed."""
+        """Return whether a fault has yet to swap in an old copy of a node's disk, or the node has yet to notice."""
         return self._volumes.is_busy
 
     def _strike(self, fault: Fault) -> None:
@@ -135,7 +134,7 @@ class FaultInjector:
             self._schedule.after(fault.lasts_s, self._end, fault.number)
 
     def _miss(self) -> Callable[[], None] | None:
-        """Mark the current fault as having no effect, for example because its victim is down or must keep its disk."""
+        """Record that the current fault could not strike, for example because its victim is down."""
         self._has_missed = True
         return None
 
@@ -158,14 +157,14 @@ class FaultInjector:
         """Whether a fault prevents this node from being restarted."""
         return any(name in getattr(ending, "holds", ()) for ending in self._endings.values())
 
-    # ---- process faults, after which a killed node is restarted when the fault ends
+    # ---- process faults; a killed node is restarted when its fault ends
 
     def _down(self, names: list[str]) -> "_Restart":
         return _Restart(names, self._on_restart)
 
     def _kill(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Kill the victim now, or wait until a node starts or finishes fetching a snapshot and kill its leader or all
-        peers."""
+        """Kill the victim now. Sometimes wait instead until a node starts or finishes fetching a snapshot, and then
+        kill the leader or all other nodes."""
         if fault.at_s != AT_THE_END_S and rng.random() < 0.25:
             activity, after_s = rng.choice([FETCH, FETCHED]), rng.uniform(0.0, 0.02)
             for other in self._members:
@@ -186,7 +185,7 @@ class FaultInjector:
         if self._is_over or leader is None or leader is member:
             return
         others = [other for other in self._members if other is not member] if are_all else [leader]
-        # Kill the leader first, so that the node with the snapshot may be elected.
+        # Kill the leader first, so that the node that fetched the snapshot has a chance to be elected.
         others.sort(key=lambda other: other is not leader)
         for other in others:
             other.end(why="killed, a snapshot was being fetched")
@@ -206,12 +205,11 @@ class FaultInjector:
         return ending
 
     def _hold(self, fault: Fault, ending: Callable[[], None]) -> None:
-        """Register a fault's ending before its victim is killed, so that the victim is not restarted immediately."""
+        """Register the function that ends a fault. Call this before the kill, or the victim restarts at once."""
         self._endings[fault.number] = ending
 
     def _torn(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Crash a node in the middle of a disk write, either soon or during a rare multi-step activity such as
-        compaction."""
+        """Crash a node in the middle of a disk write: one of its next writes, or one during a rare activity."""
         activity, is_power_lost = rng.choice([None, None, *DISK_ACTIVITIES]), rng.random() < 0.6
         after = rng.randint(0, DISK_ACTIVITIES[activity or "start"])
         if activity is None:
@@ -275,8 +273,10 @@ class FaultInjector:
         return self._block(ways if rng.random() < 0.5 else [way[::-1] for way in ways])
 
     def _exile(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Isolate the leader with a minority, whose messages may stay blocked for longer. The leader may be killed on
-        return."""
+        """Cut the leader and a minority off from the other nodes. Sometimes kill the leader when the partition ends.
+
+        The minority's messages to the leader may be held back for longer, so that they arrive when they are stale.
+        """
         others = [other.name for other in self._members if other is not member]
         side = [member.name, *rng.sample(others, rng.randint(0, max(0, (len(others) - 1) // 2)))]
         unblock = self._block([way for a in side for b in others if b not in side for way in ((a, b), (b, a))])
@@ -308,7 +308,7 @@ class FaultInjector:
     def _recall(self, fault: Fault, member: SimNode) -> None:
         """Reconnect an isolated leader as soon as another node leads, and hand the leadership back to it.
 
-        Replies meant for its earlier term then arrive in its new term, when its log is different.
+        Held-back replies from its earlier term then reach it in its new term, when its log is different.
         """
         leader = leader_of(self._members)
         if self._is_over or -1 - fault.number not in self._endings:
@@ -351,8 +351,7 @@ class FaultInjector:
     # ---- disk faults
 
     def _slow(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """Slow down the victim's fsyncs now, or any node's once it starts a snapshot, which precedes a log
-        compaction."""
+        """Slow down the victim's fsyncs now, or each node's from its next snapshot on, to slow its log compaction."""
         high = rng.choice([0.02, 0.1, 0.3])
         if rng.random() < 0.5:
             member.slow_disk((high / 4, high))
@@ -370,8 +369,7 @@ class FaultInjector:
         return end
 
     def _full(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """Fill the victim's disk, and sometimes kill the leader too, so that an election happens while the disk is
-        full."""
+        """Fill the victim's disk. Sometimes kill the leader too, to force an election while that disk is full."""
         disk = member.disk
         disk.capacity_bytes = PLENTY_BYTES
         disk.capacity_bytes = PLENTY_BYTES - disk.free_bytes() + rng.choice([-20_000, 0, 3000, 40_000])
@@ -392,8 +390,7 @@ class FaultInjector:
             member.end(why=why)
 
     def _rot(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Flip a bit on a node's disk, while it is down or running. The node must find the damage if it reads that
-        data."""
+        """Flip a bit on the disk of a stopped or running node. The node must notice if it reads that data."""
         aim = rng.random()
         if aim < 0.25:
             return self._rot_what_is_given(fault, rng)
@@ -409,8 +406,7 @@ class FaultInjector:
         return ending
 
     def _rot_alive(self, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """Flip a bit on a running node's disk. The node is later restarted to find it, unless that is left to its
-        scrubber."""
+        """Flip a bit on a running node's disk. Either its scrubber or a later restart then has to find the damage."""
         member.is_damaged = member.has_stray_write = True
         corruption.flip_bit(member, rng)
         process = member.process
@@ -422,8 +418,7 @@ class FaultInjector:
         return end
 
     def _rot_what_is_given(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
-        """Keep a follower down until it needs a snapshot, and corrupt the leader's snapshot when the follower asks for
-        it."""
+        """Keep a follower down until it needs a snapshot. Corrupt the leader's snapshot when the follower asks."""
         leader, followers = leader_of(self._members), [other for other in self._members if other.role == "follower"]
         if leader is None or not followers or leader.is_threatened or not self._may_damage(leader):
             return self._miss()
@@ -462,7 +457,7 @@ class FaultInjector:
         return None
 
     def _rot_what_is_lacked(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
-        """Kill a follower, and when it returns, corrupt on the leader's disk an entry that the follower lacks."""
+        """Kill a follower. When it returns, corrupt the leader's disk copy of an entry that the follower lacks."""
         leader = leader_of(self._members)
         followers = [other for other in self._members if other.role == "follower"]
         if leader is None or not followers or not self._may_damage(leader):
@@ -490,8 +485,7 @@ class FaultInjector:
         return self._end_process(fault, member) if is_killed else None
 
     def _misdirect(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Misdirect one of the victim's next writes. The node finds out when it reads that data, scrubs it or
-        restarts."""
+        """Misdirect one of the victim's next writes. The node finds out on a read, a scrub or a restart."""
         if member.process is None or member.is_threatened or member.has_stray_write or not self._may_damage(member):
             return self._miss()
         member.is_threatened = True
@@ -526,8 +520,7 @@ class FaultInjector:
 
     def _clock(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         if member.world.site.suspend is SuspendKind.VM_PAUSE:
-            # Skip this fault, because a wall clock that is set back would hide a VM pause, which the guarantees
-            # exclude.
+            # Skip the fault: only the wall clock reveals a VM pause, so raftpay promises nothing if it is wrong too.
             return self._miss()
         return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s) or self._miss()
 
@@ -548,7 +541,7 @@ class FaultInjector:
         leader = leader_of(self._members)
         member.wipe()
         if fault.at_s == AT_THE_END_S and leader is not None and leader is not member and rng.random() < 0.3:
-            # The leader's snapshot is damaged next, so the leader must survive: only its memory can produce a good one.
+            # The leader's snapshot is damaged below. Cancel its pending crashes, as only its memory can make a new one.
             leader.disk.interrupt(0, None)
             leader.triggers.clear()
             self._spared = leader
@@ -562,8 +555,7 @@ class FaultInjector:
         return None if self._volumes.copy(member, rng) else self._miss()
 
     def _upgrade(self, fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None]:
-        """Restart the victim with a newer release, which knows a command version that the other nodes may not
-        know yet."""
+        """Restart the victim with the next release, whose command version the other nodes may not know yet."""
         ending = self._down([member.name])
         self._hold(fault, ending)
         member.end(why="killed, its release is replaced")
@@ -583,7 +575,8 @@ class FaultInjector:
 
 
 class _Restart:
-    """Restarts the nodes that a fault took down. Until it is called, the nodes in `holds` stay down."""
+    """A callable that restarts the nodes which a fault took down. Until it is called, the nodes in `holds` stay
+    down."""
 
     def __init__(self, names: list[str], on_restart: Callable[[str], None]) -> None:
         self.holds = tuple(names)

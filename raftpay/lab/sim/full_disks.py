@@ -20,10 +20,11 @@ from raftpay.lab.sim.disk import PLENTY_BYTES
 from raftpay.lab.sim.node import SimNode, leader_of
 from raftpay.ledger.types import Account
 
-# This fraction of the runs that include the fault "full" ends with all disks full.
+# Of the runs that allow the fault kind "full", this fraction ends with all disks full.
 SHARE: Final = 0.1
 LASTS_S_MAX: Final = 90.0
-# The disks fill only after this delay, so that nodes can rebuild the space reserves that earlier faults used up.
+# The disks are filled only after this delay, so that nodes can first reserve again the emergency disk space that
+# earlier faults used up.
 _CALM_S: Final = 0.3
 _DEADLINE_S: Final = 15.0
 _NEIGHBOUR_EVERY_S: Final = 0.2

@@ -23,12 +23,12 @@ from raftpay.storage.segment import JournalSegment
 from raftpay.storage.snapshots import FOLDER, SnapshotHeader, SnapshotResult, SnapshotStore, StateFile
 from raftpay.storage.superblock import SUPERBLOCK_NAME
 
-# A function of this type is called with the name of an activity when a node starts that activity.
+# A node calls such a function with an activity's name, such as "snapshot", when it starts that activity.
 ActivityCallback = Callable[[str], None]
 
-# Maps each rare multi-step disk activity to its approximate number of writes, so that a crash can hit any step. The
-# activities are: opening the data, truncating the log, resetting it after a snapshot, compacting it, writing a
-# snapshot, installing a fetched file, sealing a history segment, and saving the term and vote.
+# The approximate number of writes in each rare disk activity, so that a simulated crash can hit any of those writes. In
+# order, the activities are: opening the data, truncating the log, resetting the log after a snapshot, compacting the
+# log, writing a snapshot, installing a fetched file, sealing a history segment, and saving the term and vote.
 DISK_ACTIVITIES: Final = {
     "start": 12,
     "cut": 12,
@@ -39,8 +39,7 @@ DISK_ACTIVITIES: Final = {
     "seal": 36,
     "save": 5,
 }
-# A fault can also wait for these moments: a command is proposed, a follower starts fetching a snapshot, or it has
-# fetched all of it.
+# A fault can also wait for these events: a leader proposes a command, or a follower starts or ends a snapshot fetch.
 PROPOSE, FETCH, FETCHED = "propose", "fetch", "fetched"
 
 
@@ -66,7 +65,7 @@ class WatchedStore(SnapshotStore):
 
 
 class _EagerIndex(KeyIndex):
-    """An index that merges its runs early, so that merges happen within the few segments of a simulated run."""
+    """A history index that merges its files early, so that even a short simulated run exercises merging."""
 
     fan_in = 2
     unmerged = 1
@@ -77,7 +76,7 @@ class _EagerAccountRuns(AccountSegmentIndex):
 
 
 class WatchedArchive(Archive):
-    """A history archive that announces each seal. Its limits are small, because a run seals only about ten segments."""
+    """A history archive that announces when it seals a segment. Its limits are small, as a run seals only about ten."""
 
     list_segments = 3
     index_type = _EagerIndex
@@ -111,9 +110,9 @@ class WatchedRaft(RaftNode):
     successor: Callable[[], str]
 
     def known_index(self, peer: str, incarnation: int) -> int:
-        """Return the log index that this node knows a peer's disk to have reached.
+        """Return the log index that this node knows `peer` to have on the disk with the id `incarnation`.
 
-        The result is 0 if the peer is disconnected, or was last seen with a disk of another incarnation.
+        The result is 0 if the peer is disconnected, or was last seen with another disk.
         """
         promise, match_index = self._engine.membership.watermarks.of(peer), self._engine.match_index(peer) or 0
         if promise.incarnation != incarnation or peer not in self._engine.state.reached:
@@ -155,7 +154,7 @@ class WatchedJournal(Journal):
     cut_index: int | None = None
     # True while the whole log is being replaced by a snapshot.
     is_resetting = False
-    # The synced index before a repair lowered it, which `held_index` keeps reporting.
+    # The value of `synced_index` before a repair lowered it. `held_index` keeps reporting this value.
     _held_before = 0
     # Is called with "cut", "reset" or "compact" when the journal starts that activity.
     on_activity: Callable[[str], None] = staticmethod(lambda activity: None)
@@ -219,7 +218,7 @@ class WatchedJournal(Journal):
 
     @property
     def held_index(self) -> int:
-        """Return the highest index that was synced, even while the repair of an earlier entry lowers `synced_index`."""
+        """Return the highest index that has been synced. Unlike `synced_index`, it does not drop during a repair."""
         held = max(self.synced_index, min(self._held_before, self.last_index))
         return held if self.cut_index is None else min(held, self.cut_index - 1)
 
@@ -243,7 +242,7 @@ class WatchedJournal(Journal):
         segment = self._segment_of(index)
         return segment.file.name, segment.offset_of(index) + RECORD_HEADER_BYTES, segment.offset_of(index + 1)
 
-    # ---- durability checks, which inspect the disk because a power loss may never hit the critical moment
+    # ---- durability checks; they inspect the disk, because a random power loss could miss the critical moment
 
     def is_on_disk(self, name: str, stop: int | None = None) -> bool:
         """Return whether the file, or its first `stop` bytes, would survive a power loss."""
@@ -268,7 +267,7 @@ class WatchedJournal(Journal):
                 raise self._not_durable(f"the end of {segment.file.name} at byte {segment.end}, and more is behind it")
 
     def check_no_cut_is_left(self) -> None:
-        """Check that startup finished any interrupted truncation, or the next startup would remove newer entries."""
+        """Check that startup left no truncation marked as pending. The next startup would redo it and lose entries."""
         if self._superblock.now.truncate_segment:
             raise self._not_durable(f"a log of which {self._superblock.now} says that it is being cut")
 

@@ -63,7 +63,8 @@ class CommittedEntry:
 
     term: int
     payload: bytes
-    # The term in which the entry was committed. Late votes may still elect a node of an earlier term without it.
+    # The term in which the entry was committed. Only leaders of later terms must have the entry, because delayed votes
+    # can still elect a leader of an earlier term.
     commit_term: int
     results: Sequence[Results] | None = None
 
@@ -77,11 +78,11 @@ class RaftInvariants:
     incarnations: dict[str, int] = field(default_factory=dict)
     # For each node, the log index of the membership that it uses, and that membership.
     configurations: dict[str, tuple[int, Members]] = field(default_factory=dict)
-    # For each stopped node, the memberships that it may use when it starts again.
+    # For each stopped node, the memberships in its log. It may use any of them after a restart.
     configurations_at_end: dict[str, list[Members]] = field(default_factory=dict)
     # Every membership that was ever written to a log, with its index.
     changes: list[tuple[int, Members]] = field(default_factory=list)
-    # The committed entries by index. Index 1 is PySyncObj's own initial entry, and is left out.
+    # The committed entries by index. Index 1 is left out, because the Raft library (PySyncObj) creates it itself.
     committed: dict[int, CommittedEntry] = field(default_factory=dict)
     commit_max: int = 1
     # The membership that every node must start with.
@@ -92,7 +93,7 @@ class RaftInvariants:
     votes: dict[tuple[str, int, int], str] = field(default_factory=dict)
     # Maps (candidate, term) to the nodes, with their incarnations, that granted it a pre-vote.
     grants: dict[tuple[str, int], set[tuple[str, int]]] = field(default_factory=dict)
-    # The (node, term) pairs for which a leader asked that node to take over.
+    # The (node, term) pairs in which the node may stand for election because its leader handed leadership to it.
     successors: set[tuple[str, int]] = field(default_factory=set)
     # Maps (index, term) to the entry's payload and the term of the previous entry.
     entries: dict[tuple[int, int], tuple[bytes, int]] = field(default_factory=dict)
@@ -119,7 +120,7 @@ class RaftInvariants:
         payload = entry[0]
         if payload[:1] == MEMBERS and (index, term) not in self.entries:
             before = self.configurations.get(journal.name, (0, {}))[0]
-            # Also ask the journal, because commits in the current loop iteration have not been recorded here yet.
+            # `commit_max` lacks the commits of the current loop iteration, so also use the node's own commit index.
             if before > max(self.commit_max, journal.commit_index()):
                 raise self.trace.violated(
                     "one change of members at a time",
@@ -136,9 +137,10 @@ class RaftInvariants:
             )
 
     def cutting(self, journal: WatchedJournal, index: int) -> None:
-        """Check that a truncation removes no committed entry, once the node has reached the term of that commit.
+        """Check that a truncation removes no committed entry.
 
-        Before that term no leader has counted this node's copy, so a deposed leader may still overwrite it.
+        A node whose term is older than the commit's is exempt. No leader has counted that node's copy of the entry, so
+        a deposed leader may still overwrite it.
         """
         self.counts.cuts += 1
         for place in range(max(index, journal.first_index), min(journal.last_index, self.commit_max) + 1):
@@ -181,8 +183,7 @@ class RaftInvariants:
                 return
 
     def _check_pre_vote(self, process: CheckedProcess, term: int) -> None:
-        """Check that a candidate has a majority of pre-votes (Raft thesis 9.6), or was asked by its leader to stand
-        (3.10)."""
+        """Check that a candidate won the pre-vote (Raft thesis 9.6), or was handed leadership (thesis 3.10)."""
         granted = self.grants.get((process.name, term), set()) | {(process.name, process.hard_state.incarnation)}
         voters = [(name, member.incarnation) for name, member in process.raft.members.items() if member.is_voter]
         if len(granted.intersection(voters)) <= len(voters) // 2 and (process.name, term) not in self.successors:
@@ -228,7 +229,7 @@ class RaftInvariants:
         is_kept = claims.synced_index < journal.first_index - 1 or (
             claims.synced_index <= journal.last_index and journal.term_at(claims.synced_index) == claims.synced_term
         )
-        # An entry from a term before the snapshot's cannot follow that snapshot, so the node was right to drop it.
+        # If the last synced entry's term is older than the snapshot's, the entry conflicts and was rightly dropped.
         is_refuted = newest is not None and claims.synced_term < newest.term
         if not is_kept and not is_refuted and claims.synced_index > reached:
             raise self.trace.violated(
@@ -274,7 +275,7 @@ class RaftInvariants:
             )
 
     def restored(self, process: CheckedProcess, index: int, digest: str) -> None:
-        """Check and record a state that was restored from a snapshot. The final audit compares it with the log."""
+        """Check and record the digest of a ledger restored from a snapshot. The run's end compares it with the log."""
         if index > self.commit_max:
             raise self.trace.violated(
                 "state machine safety",
@@ -315,7 +316,7 @@ class RaftInvariants:
             notes.pop(name, None)
 
     def of_disks(self) -> list[dict[str, Any]]:  # Any: each dict has its own value type
-        """Return the dicts, keyed by node name, that hold everything recorded about each node's current disk."""
+        """Return the dicts, keyed by node name, in which this checker records the state of each node's current disk."""
         kept = (self.journals, self.claims, self.attempted, self.incarnations)
         return [*kept, self.configurations, self.configurations_at_end]
 
@@ -334,7 +335,7 @@ class RaftInvariants:
     def check_iteration(self, process: CheckedProcess) -> tuple[int, int, int, int]:
         """Check any new election, membership or commit after an iteration of a node's event loop.
 
-        Return the node's `RaftNode.standing`. Most iterations leave that unchanged, and then nothing is checked.
+        Return the node's role, term, commit index and membership index. If none of them changed, nothing is checked.
         """
         raft = process.raft
         self.incarnations[process.name] = process.hard_state.incarnation
@@ -378,7 +379,7 @@ class RaftInvariants:
     def _check_members(self, process: CheckedProcess, index: int) -> None:
         """Check that a node's membership comes from an entry in its log, or from a snapshot that covers that entry."""
         journal, newest = process.journal, process.snapshots.newest
-        # A snapshot that was later found damaged is still a valid source of the membership.
+        # Count damaged snapshots too: the node may have read its membership from one before the damage was found.
         lost = [int(name[len(FOLDER) + 1 :][:20]) for name, _ in process.snapshots.damaged]
         if index <= max([1, *lost] if newest is None else [newest.index, *lost]):
             return
@@ -444,7 +445,7 @@ class RaftInvariants:
             )
 
     def _journals(self, name: str, incarnation: int) -> list[WatchedJournal]:
-        """Return all journals of one incarnation of a node, including that of a lost or replaced disk."""
+        """Return the journals on the node's disk with the id `incarnation`, even if that disk was lost or replaced."""
         present = [self.journals[name]] if self.incarnations.get(name) == incarnation else []
         lost = self.lost.get((name, incarnation))
         return present if lost is None else [*present, lost]
@@ -466,7 +467,7 @@ class RaftInvariants:
             raise self.trace.violated("state machine safety", f"{process.name} answers entry {index} differently")
 
     def committed_at(self, process: CheckedProcess, index: int) -> CommittedEntry:
-        """Return the committed entry at `index`, first recording any commit from the current loop iteration."""
+        """Return the committed entry at `index`. If the node has only just committed it, record that commit first."""
         if index not in self.committed:
             self.check_iteration(process)
         if index not in self.committed:

@@ -1,21 +1,21 @@
 """Records every request and answer at the simulated nodes, and checks that this history is linearizable.
 
-Every command has a later ledger time than all commands before it, so these times order the log. An answered write
-carries the time at which it took effect. For an answered query, the time of the state that it saw is recorded. All
-answered requests are ordered by these times, with a query after the write of the same time. Two things are checked:
+The ledger's timestamps increase with every command, so they give the order of the log. An answered write has the time
+at which it took effect, and an answered query the time of the state that it saw. All answered requests are ordered by
+these times. A query comes after the write with the same time. Two things are checked:
 
-1. During the run: a request that arrived after another was answered comes later in that order (or, for a query, not
-   earlier). So the order respects real time.
+1. During the run: a request that arrived after another was answered comes later in that order, or for a query at least
+   equally late. So the order respects real time.
 2. At the end: a fresh ledger that applies the committed commands in this order gives every write and every query the
    answer that it got, byte for byte. So a single ledger could have produced these answers.
 
 An order with both properties proves linearizability (Herlihy and Wing 1990). No search is needed, because the log
-provides the order. The check is stricter than necessary, since it also rejects a stale answer that another order would
-excuse. An unanswered request may take effect once at any later time, or never. A refused request never takes effect.
+provides the order. This is stricter than necessary, because it rejects a stale answer even if some other order would
+explain it. An unanswered request may take effect once at any later time, or never. A refused one never takes effect.
 
-A `local` read gets only the second check. A read that may be some seconds stale gets the first check as of that many
-seconds earlier. A query that waited for the disk or for its next slice may have seen several states, and
-`SpanningAnswer` checks it.
+A `local` read may be arbitrarily stale, so it gets only the second check. A read that allows N seconds of staleness
+must reflect only the answers given more than N seconds before it. A node may apply commands while a query waits for the
+disk or yields to other work. Such a query sees several states, and `SpanningAnswer` checks it.
 """
 
 from bisect import bisect_left
@@ -47,15 +47,15 @@ from raftpay.server.service import HANDLERS
 from raftpay.wire.rpc import RpcResponse
 
 _STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded")
-# Holds a transfer's id, and the values of its _STATUS fields.
+# A transfer's id, and the values of its _STATUS fields, which are the fields that later transfers can change.
 _Status = tuple[str, tuple[object, ...]]
 
 
 class SpanningAnswer:
     """Checks the answer to a query that was interrupted while its node kept applying commands.
 
-    The answer must match one of the ledger states during that wait. Only each transfer's status fields, which are read
-    last, may come from another of those states.
+    The answer must match one of the ledger states that existed while the query ran. The exception is each transfer's
+    _STATUS fields: the node reads them last, so they may match a different one of those states.
     """
 
     def __init__(self, answer: bytes) -> None:
@@ -68,8 +68,8 @@ class SpanningAnswer:
         return self._is_rest_seen and not self._unseen
 
     def compare(self, ledger: Ledger, answer: bytes) -> None:
-        """Compare the sent answer with one ledger state from during the wait, and with the `answer` that this state
-        gives."""
+        """Note which parts of the sent answer match the state `ledger`. `answer` is what the query gives in
+        that state."""
         self._is_rest_seen |= _without_statuses(msgspec.msgpack.decode(answer), set()) == self._rest
         for found in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unseen))):
             listed = ledger.query_transfers(TransferQuery(time_from=found.timestamp, time_to=found.timestamp)).items
@@ -90,7 +90,7 @@ def _without_statuses(part: Any, statuses: set[_Status]) -> object:  # Any: a pa
 
 # A node measures the age of its state with its own clock, whose rate may be off by this fraction.
 CLOCK_RATE_ERROR_MAX = 0.05
-# This is the number of the result CREATED in both CreateAccountResult and CreateTransferResult.
+# The result code CREATED, which has this value in both CreateAccountResult and CreateTransferResult.
 CREATED = 0
 
 BOOTSTRAPPED = 0, Epoch()
@@ -101,7 +101,7 @@ OPEN, ANSWERED, REFUSED, UNKNOWN = "open", "answered", "refused", "unknown"
 
 # A write is identified by the ids of the accounts, transfers or transactions in it.
 Key = tuple[str, ...]
-# Returns a node's ledger time, its applied log index, and how often its reads have waited for the disk or a slice.
+# Returns a node's ledger time, its applied log index, and how often any of its queries has been interrupted so far.
 State = Callable[[], tuple[int, int, int]]
 
 
@@ -146,7 +146,7 @@ class RequestHistory:
         self.floor = 0
         # Each value that `floor` has had, with the simulated time at which it was reached.
         self._floors: list[tuple[float, int]] = []
-        # The ledger time as of which another cluster has taken over, or None if none has.
+        # The ledger time up to which another cluster has taken over this ledger, or None if there was no takeover.
         self._end: int | None = None
         self.attempts: list[Attempt] = []
         self.queries: list[RecordedQuery] = []
@@ -183,8 +183,7 @@ class RequestHistory:
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
     def seen(self, query: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
-        """Record and check the answer to a query. `time` and `index` identify the ledger state that it was answered
-        from."""
+        """Record and check the answer to a query. `time` and `index` identify the ledger state that the query saw."""
         query.response, query.time, query.index = response, time, index
         self._note_answer(query, is_late_enough=time >= query.floor)
 
@@ -201,7 +200,8 @@ class RequestHistory:
             self._floors.append((self._trace.now_s(), self.floor))
 
     def close(self, time: int) -> None:
-        """Record that another cluster took over as of this ledger time, so no later write may be acknowledged here."""
+        """Record that another cluster took over at this ledger time. Acknowledging a later write is then a
+        violation."""
         self._end = time
 
     def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:
@@ -219,8 +219,8 @@ class RequestHistory:
     ) -> Ledger:
         """Replay the committed log on a fresh ledger, check every answer and restored snapshot, and return that ledger.
 
-        `begun` holds the index of the last entry inherited from another cluster, and the epoch that this cluster began
-        with.
+        For a cluster that took over from another, `begun` gives the last log index that it inherited and its first
+        epoch.
         """
         audit, epoch = _Audit(self._trace, self.attempts, self.queries, self._sizes), Epoch()
         for index in sorted(committed):
@@ -316,7 +316,7 @@ def record_requests(
         if isinstance(request, CheckedRequest):
             _, events = _names_of(request.encoded)
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
-        # Balance sums arrive in parts that depend on concurrent payments, so observers.py checks the total instead.
+        # Skip balance queries, whose partial answers depend on concurrent payments. observers.py checks their totals.
         elif operation.reads_ledger and operation not in (Operations.balances, Operations.clock):
             call = _Query(call, history, history.query(operation, request), state, is_altered)
         begin(call, operation, lambda: request)
@@ -328,7 +328,7 @@ _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 
 
 def _ask_again(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
-    """Run a recorded query against `ledger`, and return the encoded answer with the cursors of this epoch."""
+    """Run a recorded query against `ledger`, and return the encoded answer as a node in `epoch` would send it."""
     setting, lineage = QueryContext(query.index), epoch.lineage
     if query.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
@@ -360,12 +360,12 @@ class _Audit:
         self, trace: SimTrace, attempts: list[Attempt], queries: list[RecordedQuery], sizes: WindowSizes
     ) -> None:
         self._trace = trace
-        # `epoch` follows the replay, and is the epoch of the ledger at the current entry.
+        # `epoch` is the ledger's epoch at the log entry that is being replayed.
         self.ledger, self.epoch = Ledger(sizes=sizes), Epoch()
         self._by_key: dict[Key, list[Attempt]] = {}
         for attempt in attempts:
             self._by_key.setdefault(attempt.key, []).append(attempt)
-        # `_seen` counts how often each write is in the log, and `_answers` holds its results by ledger time.
+        # `_seen` counts how often each write is in the log. `_answers` has each write's results, by key and time.
         self._seen: dict[Key, int] = {}
         self._answers: dict[tuple[Key, int], bytes] = {}
         self._created: set[str] = set()
@@ -381,7 +381,7 @@ class _Audit:
         self._ask(lambda query: query.time < command.time)
         for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
             if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
-                continue  # Other requests have no ids, so only queries and digests check their effect.
+                continue  # Other request types have no ids to look up, so only queries and digests check their effect.
             key = tuple(event.id for event in request.events)
             self._seen[key] = self._seen.get(key, 0) + 1
             self._answers[key, results.timestamp] = bytes(results.results)
@@ -394,7 +394,7 @@ class _Audit:
     def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
         for query, spanning in self._spanning.items():
             if (query.since or 0) <= self.ledger.time and not spanning.is_explained:
-                # A waiting reader's cursor may belong to a later state, and then this state rejects it.
+                # The query's cursor may point past this earlier state, which then refuses the query. Skip this state.
                 with suppress(ValueError, ClientError):
                     spanning.compare(self.ledger, _ask_again(self.ledger, query, self.epoch))
         while self._queries and is_due(self._queries[-1]):

@@ -1,7 +1,7 @@
 """Adds and removes members in a simulated run, and decides which disks a fault may destroy.
 
-Raft keeps acknowledged writes and elects a leader only while a majority of the voters keeps its disks, in every
-membership that is or may become active on some node. Destroying more disks than that would prove nothing.
+Raft guarantees safety and progress only while a majority of the voters keep their disks. That must be true of every
+membership that some node uses or could come to use. Faults stay within this limit, or a failure would reveal no bug.
 """
 
 import random
@@ -23,7 +23,7 @@ from raftpay.raft.configurations import (
     without_vote,
 )
 
-# A removed node keeps running for a time in this range, and dials nodes that no longer listen to it.
+# A removed node keeps running for a time in this range, so that it tries to connect to nodes that now refuse it.
 RETIRES_S = (0.2, 3.0)
 
 
@@ -36,34 +36,35 @@ class MembershipChanger:
     ) -> None:
         self._schedule, self._members, self.invariants = schedule, members, invariants
         self._voters_min = voters_min
-        # The pending requests to add a node, each with the leader that was asked. A stalled leader has not even logged
-        # it.
+        # The pending requests to add a node, each with the leader that was asked. They are tracked here because a
+        # stalled leader may not have put the change into its log yet.
         self._adding: list[tuple[str, SimNode, SimProcess]] = []
-        # Nodes whose own disk was just remounted. A leader may still get the hello sent from the temporary empty disk.
+        # Nodes that have just got their own disk back after running on an empty one. They do not count as intact yet,
+        # because a leader may still receive a handshake that announces the empty disk.
         self.remounted: set[str] = set()
         # These count the membership changes that were acknowledged.
         self.added = self.removed = 0
 
     def may_lose(self, name: str) -> bool:
-        """Return whether this node's disk may be lost now, on top of those already damaged, without losing a
-        majority."""
+        """Return whether a majority of intact disks would remain if this node's disk were lost now as well."""
         self.remounted -= {member.name for member in self._members if _is_led(member)}
         unsound = {member.name for member in self._members if not member.is_sound} | self.remounted | {name}
         known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
         if not any(known.values()):
             return False
         possible = [members for configurations in known.values() for members in configurations]
-        # The node that made a change may be the one that is lost, while the entry is still on its way to the others.
+        # Include uncommitted changes: their entry may still reach other nodes, even if its author's disk is lost.
         possible += self.invariants.uncommitted_changes()
         possible += [later for members in possible for later in _after_replacements(members)]
-        # A member that has not learned the membership yet is about to be counted, so no disk may be lost now.
+        # Lose no disk while a member has yet to learn any membership, because it will soon count towards majorities.
         is_joining = any(not known.get(other, [{}]) for members in possible for other in members)
         return not is_joining and all(
             len(self.invariants.sound_voters(members, unsound)) > _voters(members) // 2 for members in possible
         )
 
     def is_settled(self, name: str) -> bool:
-        """Return whether every node sees this node as a voter. A damaged learner could become a voter unnoticed."""
+        """Return whether every node sees this node as a voter. Only then may a fault damage it, because a damaged
+        learner could become a voter before the damage is noticed."""
         configurations = [members for member in self._members for members in self._possible(member)]
         return all(name in members and members[name].is_voter for members in configurations)
 
@@ -86,8 +87,8 @@ class MembershipChanger:
             return
         process = leader.process
         present = process.raft.members
-        # Add only up-to-date, undamaged nodes. An old release would stop at the first entry in a newer command version,
-        # and a damaged node would become a voter that `may_lose` has not accounted for.
+        # Add only nodes that run the newest release and are undamaged. An old release would stop at the first entry in
+        # a newer command version. A damaged node would become a voter that `may_lose` has not accounted for.
         absent = [
             member
             for member in self._members
@@ -139,7 +140,7 @@ class MembershipChanger:
 
 
 def _after_replacements(members: Members) -> list[Members]:
-    """Return every membership that could arise if any spare replaced any voter before some damage is noticed."""
+    """Return every membership that can follow from `members` while any spare replaces any voter."""
     pairs = [
         (old, new)
         for old in intended_voters(members)

@@ -1,16 +1,16 @@
-"""Checks rules about the messages between simulated nodes that no log would show to be broken.
+"""Checks rules about the messages between simulated nodes. Breaking these rules leaves no trace in the Raft logs.
 
 `TimingChecker` checks two rules by a node's own clock. Breaking them costs availability, but loses no entries:
 1. A node that has heard from its leader within the minimum election timeout grants no pre-vote (Raft thesis 9.6),
    unless the leader closed the connection. So no node deposes a leader that others still hear.
-2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). For a while after it has
-   announced long work, it may wait several times as long.
+2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). It may wait several times
+   as long if it has just warned its followers that it will be busy.
 
 `MessageChecker` checks two rules over the whole run:
-1. A node never reuses the number of a read-index request, even after a restart, so that no reply is taken for the reply
-   to another request (S13 in docs/internals/raft.md).
-2. A node does not send a peer the same whole file over and over. It replaces a damaged snapshot with a new one, and a
-   damaged history file is requested from another peer.
+1. A node never reuses the number of a read-index request, even after a restart. Otherwise an old reply could be
+   mistaken for the reply to a new request (S13 in docs/internals/raft.md).
+2. A node does not send a peer the same whole file over and over. A damaged snapshot must be replaced with a new one,
+   and a damaged history file must be fetched from another peer.
 """
 
 from collections import Counter
@@ -35,20 +35,20 @@ from raftpay.raft.options import RaftOptions
 
 # A leader may step down this late, because timers fire only every quarter heartbeat and a loop iteration may be slow.
 STEP_DOWN_SLACK_S: Final = 0.1
-# This absorbs rounding errors, because a throttled process can read two messages exactly one timeout apart.
+# A tolerance for rounding when times are compared, since a throttled node can read messages exactly one timeout apart.
 ROUNDING_S: Final = 1e-9
 
 
 class TimingChecker:
     """Checks one node process's pre-votes and step-downs against the times at which it heard from its peers.
 
-    `clock` is the node's own clock, read in a way that does not trigger a stall fault.
+    `clock` reads the node's own clock. It must not count towards a stall fault, which fires on the n-th clock reading.
     """
 
     def __init__(self, options: RaftOptions, trace: SimTrace, clock: Callable[[], float]) -> None:
         self._options, self._trace, self._clock = options, trace, clock
         self._leader_s = self._busy_until_s = float("-inf")
-        # When each peer last answered this leader, or became a voter in its term.
+        # The time at which each peer last answered this leader. A new voter counts as having just answered.
         self._answered_s: dict[str, float] = {}
         self._term, self._members_index = 0, -1
         self._voters: frozenset[str] = frozenset()
@@ -62,8 +62,7 @@ class TimingChecker:
             self._leader_s = self._clock()
 
     def answered(self, raft: RaftNode, peer: str, message: HeartbeatReply | AppendReply) -> None:
-        """Record a peer's reply. Call this after the node has handled it, because a stalled node dates the
-        reply later."""
+        """Record a peer's reply. Call this after the node has handled it, so that any stall meanwhile is included."""
         if message.term == raft.term:
             self._answered_s[peer] = self._clock()
             self._majority_s = None
@@ -75,7 +74,7 @@ class TimingChecker:
             self._leader_s = float("-inf")
 
     def announce_work(self, raft: RaftNode) -> None:
-        """Announce long work to the followers, as the server does before it decodes a very large request."""
+        """Warn the followers that this node will be busy, as the server does before it decodes a very large request."""
         raft.keep_alive(expects_work=True)
         if raft.role == "leader":
             self._busy_until_s = self._clock() + BUSY_TIMEOUT_FACTOR * raft.timeouts.election_timeout_max_s
@@ -91,8 +90,7 @@ class TimingChecker:
                 )
 
     def check_iteration(self, raft: RaftNode, standing: tuple[int, int, int, int]) -> None:
-        """Check that a leader steps down in time when no majority answers. `standing` is its current
-        `RaftNode.standing`."""
+        """Check that a leader steps down in time if no majority answers. `standing` is from `RaftNode.standing`."""
         now_s = self._clock()
         if standing[1] != self._term or standing[3] != self._members_index:
             self._begin(raft, now_s)
@@ -126,8 +124,8 @@ class TimingChecker:
 
 
 CHECKED_MESSAGES: Final = (ReadIndex, FileChunk)
-# A file may be sent to one peer this many times. A follower fetches it again after losing it, or after getting a
-# damaged copy from a leader that has not noticed the damage yet.
+# Sending one file to one peer more often than this is a violation. A few repeats are normal: a follower fetches a file
+# again after losing it, or after getting a damaged copy from a leader that has not noticed the damage yet.
 FILE_SENDS_MAX: Final = 8
 
 

@@ -1,6 +1,7 @@
 """Rebuilds a ledger's accounts from its change events alone, as an application would, and checks each event on the way.
 
-The mirror shares no arithmetic with the ledger. The simulator's change reader and the tests with real processes use it.
+The mirror computes balances with its own code, so that it can expose bugs in the ledger's. Both the simulator and the
+tests with real processes use it.
 """
 
 from collections.abc import Iterable
@@ -25,7 +26,7 @@ class LedgerMirror:
         self.ids: set[str] = set()
         self._holds: dict[str, TransferRecord] = {}
         self._frozen: set[str] = set()
-        # The transfers seen so far of a linked chain or transaction that is still incomplete.
+        # The transfers of the current linked chain or transaction, collected until its last event arrives.
         self._linked: list[TransferRecord] = []
 
     def add(self, change: Change) -> None:

@@ -1,14 +1,14 @@
 """Simulates the network between nodes, with only the guarantees that raftpay/raft/transport.py gives over TCP.
 
 Each node dials every other node, and sends on the connection that it dialled. A connection delivers a prefix of what
-was sent, in order within each priority. Each side learns of its end at a different time, or never, and a newer
-connection silences an older one. TCP resends lost packets, so packet loss appears as delay. Messages pass through the
-real codec and, on slow links, the real outbox. faults.py calls `block`, `unblock` and `cut`, and changes the delays.
+was sent, in order within each message priority. When it breaks, each side finds out at a different time, or never. Once
+a node accepts a new connection, it ignores the older one from the same peer. TCP resends lost packets, so packet loss
+appears as delay. Messages pass through the real codec and, on slow links, the real send queue (`Outbox`).
 
-In half of the runs all nodes share a fast local network. In the others each pair has a round trip of 1 to 100 ms and a
-bandwidth of 20 Mbit/s to 1 Gbit/s, divided by 100 because simulated entries and snapshots are smaller too. Excess data
-queues either in the sender, where heartbeats overtake it, or in the network, where nothing does. Until the first fault,
-the links are so slow that one entry takes longer than an election timeout.
+In half of the runs all nodes share a fast local network. In the others, each pair has a round trip of 1 to 100 ms and a
+bandwidth of 20 Mbit/s to 1 Gbit/s. The bandwidth is divided by 100, because simulated entries and snapshots are small.
+Data that exceeds it waits either in the sender, where heartbeats can overtake it, or in the network, where they cannot.
+Until the first fault, these links are slower still, so that one entry takes longer than an election timeout.
 """
 
 import random
@@ -30,7 +30,7 @@ from raftpay.wire.sockets import UNACKNOWLEDGED_MS_MAX
 ROUND_TRIP_S: Final = (0.001, 0.1)
 MBIT_S: Final = (20.0, 1000.0)
 SCALE: Final = 100
-# Until the first fault, each link has a very low bandwidth in this range.
+# Until the first fault, each slow link carries only this many bytes a second, to test that this causes no election.
 NARROW_BYTES_S: Final = (150.0, 600.0)
 CALM_S: Final = 3.5
 
@@ -42,7 +42,7 @@ class LinkProfile:
     round_trip_s: float
     bytes_s: float
     narrow_bytes_s: float
-    # If true, data queues in the network in order, so that heartbeats cannot overtake it.
+    # If true, the network has deep buffers: data waits there in order, so heartbeats cannot overtake it.
     is_deep: bool
 
     @property
@@ -81,7 +81,8 @@ DELAYS_S: Final = (0.0002, 0.002)
 RETRANSMIT_S: Final = 0.3
 # While a long message is in transit, the receiver is told of its progress at this interval.
 PART_S: Final = 0.05
-# The first bytes of each message cost no transmission time, because heartbeats are not scaled down as the bandwidth is.
+# This many bytes of each message take no time to send. Otherwise heartbeats, which have their real size, would be far
+# too slow at the simulator's scaled-down bandwidth.
 FREE_BYTES: Final = 200
 
 DOWN: Final = 0
@@ -96,7 +97,7 @@ class _Link:
     sender: str
     receiver: str
     options: RaftOptions
-    # The number of the latest dial, which is unique within the run.
+    # Identifies the latest attempt to connect, so that events of earlier attempts can be ignored.
     epoch: int = 0
     state: int = DOWN
     pause_s: float = 0.0
@@ -110,7 +111,7 @@ class _Link:
     # Whether the other side lost power, and so will reset this connection once it is back.
     is_orphan: bool = False
     hello: Hello | None = None
-    # The messages that wait for the link to be free. The latest one was added at `written_s`.
+    # The messages that wait until the link is free. `written_s` is the time at which the latest one was added.
     outbox: Outbox = field(default_factory=Outbox)
     written_s: float = 0.0
     is_sending: bool = False
@@ -128,9 +129,9 @@ class _Host:
     events: PeerEvents
     # The outgoing connections, by the name of the peer.
     links: dict[str, _Link] = field(default_factory=dict)
-    # The peers that the node was told to dial. It has links to other nodes only because they dialled it first.
+    # The peers that the node was told to dial. `links` may also have other nodes, if those dialled this one first.
     peers: set[str] = field(default_factory=set)
-    # For each peer, the dial number of the incoming connection that this node currently listens to.
+    # For each peer, the `epoch` of the one incoming connection from which this node accepts messages.
     speakers: dict[str, int] = field(default_factory=dict)
     is_started: bool = False
 
@@ -173,7 +174,7 @@ class Network:
     def __init__(
         self, schedule: SimScheduler, rng: random.Random, trace: SimTrace, wires: LinkProfiles | None = None
     ) -> None:
-        # While `is_narrow` is true, the links in `wires` are so slow that an entry takes as long as an election.
+        # While `is_narrow` is true, the links are so slow that sending an entry takes about an election timeout.
         self.wires, self.is_narrow = wires or {}, bool(wires)
         self._schedule, self._rng, self._trace = schedule, rng, trace
         self._hosts: dict[str, _Host] = {}
@@ -219,8 +220,7 @@ class Network:
             self.dial(host.links[name])
 
     def _hang_up(self, sender: str, receiver: str, epoch: int) -> None:
-        """Tell the sender that the receiver closed the connection. This news may overtake the news that it was
-        accepted."""
+        """Tell the sender that the receiver closed the connection, possibly before it learns that it was accepted."""
         host = self._hosts.get(sender)
         link = None if host is None else host.links.get(receiver)
         if link is not None and link.epoch == epoch:
@@ -270,8 +270,7 @@ class Network:
                 self._schedule.after(self._rng.uniform(0, RETRANSMIT_S), self._arrive, link, link.epoch)
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Break a connection, so that only a prefix of the data in flight arrives. Each side learns of it
-        separately."""
+        """Break a connection, so that only a prefix of the data in flight arrives. Each side finds out separately."""
         host = self._hosts.get(sender)
         link = None if host is None else host.links.get(receiver)
         if link is None or link.state != UP:
@@ -290,13 +289,13 @@ class Network:
     # ---- opening and closing connections
 
     def dial(self, link: _Link) -> None:
-        """Dial a peer and send the hello, as the real transport does. A failed dial is retried with growing pauses."""
+        """Connect to a peer and send the handshake (hello). A failed attempt is retried after growing pauses."""
         sender, receiver = link.sender, link.receiver
         if link.state != DOWN or not self._is_current(link):
             return
         self._epochs += 1
         link.state, link.epoch, link.is_broken = DIALLING, self._epochs, False
-        # What the old connection did not deliver, its end included, must not arrive on the new one.
+        # Drop the old connection's undelivered messages and its close signal, or they would arrive on the new one.
         link.queue.clear()
         link.hello = self._hosts[sender].events.hello(receiver)
         self._schedule.after(HELLO_TIMEOUT_S, self._dial_failed, link, link.epoch)
@@ -323,7 +322,7 @@ class Network:
             host.loop.deliver(self._accept, host, link, epoch)
 
     def _accept(self, host: _Host, link: _Link, epoch: int) -> None:
-        """Handle a hello on the receiver's loop. An accepted connection replaces any older one from the same sender."""
+        """Handle a handshake on the receiver's loop. An accepted connection replaces any older one from that sender."""
         if link.epoch != epoch or link.state != DIALLING or not self._is_current(link):
             return  # The sender has abandoned this dial or has restarted, so the connection would close at once.
         assert link.hello is not None
@@ -346,7 +345,7 @@ class Network:
     def _go_up(self, host: _Host, link: _Link, epoch: int) -> None:
         if link.epoch != epoch or link.state != DIALLING:
             return
-        if link.is_broken:  # The other node's process ended while its reply to the hello was in flight.
+        if link.is_broken:  # The other node's process ended while its handshake reply was in flight.
             self._dial_failed(link, epoch)
             return
         link.state, link.pause_s, link.last_arrival_s = UP, 0.0, 0.0
@@ -407,7 +406,7 @@ class Network:
             return
         wire = self.wires[link.sender, link.receiver]
         lasts_s = max(0, len(payload) - FREE_BYTES) / (wire.narrow_bytes_s if self.is_narrow else wire.bytes_s)
-        # If the sender stalled within its loop iteration, the write happens later than the scheduler's current time.
+        # A sender that stalled during its loop iteration wrote the message later than `now_s`, so wait until then.
         waits_s = max(0.0, link.written_s - self._schedule.now_s)
         for number in range(1, int(lasts_s / PART_S) + 1):
             part_s = waits_s + number * PART_S + self._delay_s(link.sender, link.receiver)

@@ -52,11 +52,11 @@ from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node, NodeParts
 from raftpay.storage.snapshots import FOLDER
 
-# After this many stops for disk damage, a node counts as needing a new disk, as its error message advises.
+# After stopping this many times for disk damage, a node stays down until its disk is replaced, as its error advises.
 DAMAGE_STOPS_MAX: Final = 3
 # An fsync takes a time in this range, which is long enough that faults often strike while an entry is in flight.
 SYNC_S: Final = (0.0002, 0.03)
-# These types make up most of the traffic, so for speed only the Raft invariants check them.
+# These message types make up most of the traffic. For speed, `_sending` checks them only against the Raft invariants.
 _MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pong)
 
 
@@ -99,11 +99,11 @@ class SimNode:
         self.is_damaged = False
         # Whether a pending fault may damage this node at any moment.
         self.is_threatened = False
-        # Whether a write was misdirected in the current process, or in the last one if the node is down.
+        # Whether a write was misdirected or a bit flipped on the disk since the node last started.
         self.has_stray_write = False
-        # The value of `starts` when a write was last misdirected.
+        # The number of the node's start (`starts`) during which a write was last misdirected.
         self.stray_write_start = 0
-        # Whether the node refuses to start, or has stopped too often, for disk damage. It then needs a new disk.
+        # True if the node needs a new disk, because damage keeps it from starting or has stopped it too often.
         self.is_corrupt = False
         # How often the node has stopped because its current disk is damaged.
         self.damage_stops = 0
@@ -115,7 +115,7 @@ class SimNode:
         self.crashes_by_power_loss = False
         # Maps the name of an activity to a fault that fires once, when the node next starts that activity.
         self.triggers: dict[str, Callable[[], None]] = {}
-        # Is called when the node's process has ended, with whether the node may be restarted.
+        # Is called when the node's process has ended. The argument says whether the node may be restarted.
         self.on_end: Callable[[bool], None] = lambda _may_start: None
         self.starts = 0
         self.rng = random.Random(seed)
@@ -253,7 +253,7 @@ class SimNode:
     def _proposing(self, process: SimProcess, payload: bytes) -> None:
         epoch = process.replica.machine.epoch
         after, command = advance(epoch, payload)
-        # Check timestamps only in an open ledger, because a standby replays commands with the primary's timestamps.
+        # Check timestamps only if the ledger is open for writes. A standby's commands keep the primary's timestamps.
         if epoch.is_open and command is not None:
             clocks.check(
                 self.world.invariants.trace, self, command, self._true_ns(), suspended_s=process.loop.suspended_s
@@ -296,8 +296,7 @@ class SimNode:
             self.damage_stops = 0
 
     def hand_over(self, successor: str = "") -> bool:
-        """Transfer leadership to `successor`, or by default to any up-to-date node. Return False if this node
-        is down."""
+        """Hand leadership to `successor`, or by default to any up-to-date node. Return False if this node is down."""
         process = self.process
         if process is None or not process.is_open or process.raft.failure.done():
             return False
@@ -322,15 +321,15 @@ class SimNode:
             process.journal.invariants = None
         self.world.network.detach(self.name, is_power_lost=is_power_lost)
         self.disk.interrupt(0, None)
-        # Keep unsynced data after a misdirected write, because losing both would look like a torn tail to recovery.
+        # After a misdirected write, keep the unsynced data. If that were lost too, recovery could not tell the damage
+        # from an ordinary torn write at the end of the log.
         if is_power_lost and not self.has_stray_write:
             self.disk.crash()
         self.world.sockets.end(process.loop.host, is_power_lost=is_power_lost)
         self.on_end(not self.is_corrupt)
 
     def _failed(self, error: Exception) -> None:
-        """Handle Raft stopping itself, which is a violation unless the disk is full or a fault has corrupted
-        the node."""
+        """Handle an error that stopped Raft. It is a violation unless a full disk or injected corruption caused it."""
         if self.process is not None and self.process.loop.has_crashed:
             return  # The process has crashed within a write, and `after_iteration` will end it.
         if isinstance(error, DivergedLedgerError) and self.altered_row is not None:
@@ -362,7 +361,7 @@ class SimNode:
                 self.world.site.on_shipped(process.node.shipping.shipped_index)
 
     def crash_soon(self, after: int, *, is_power_lost: bool) -> None:
-        """Make the process crash in the middle of a write or fsync, once `after` others have completed."""
+        """Make the process crash in the middle of a write or fsync, after `after` more of them have completed."""
         self.crashes_by_power_loss = is_power_lost
         self.disk.interrupt(after, PowerLossError())
 
@@ -413,7 +412,7 @@ class SimNode:
         return EPOCH_NS + int(self.world.schedule.moment_s * 1e9)
 
     def slow_disk(self, sync_s: tuple[float, float]) -> None:
-        """Set how long fsyncs of the journal take. Slow fsyncs of the hard state also block the event loop."""
+        """Set the range of durations for the journal's fsyncs. A slow disk also blocks the loop on other fsyncs."""
         self.sync_s = sync_s
         self.disk.delays = SimDelays(sync_s=sync_s[1] / 4 if sync_s is not SYNC_S else 0.0)
 

@@ -1,4 +1,4 @@
-"""Holds the in-memory state of one run of a simulated node's process, and instruments its state machine."""
+"""Defines the in-memory state of a simulated node's process, and a state machine that reports to the checks."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
@@ -31,8 +31,7 @@ NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
 
 
 class _NumberedSnapshot(ReplicaSnapshot):
-    """A snapshot that starts with the index of the last applied entry, so that the audit can compare it with
-    the log."""
+    """A snapshot prefixed with its last applied index, so that a restore can be compared with the log at that index."""
 
     def __init__(self, snapshot: ReplicaSnapshot, applied_index: int) -> None:
 
@@ -65,8 +64,7 @@ class WatchedMachine(LedgerStateMachine):
         return watched
 
     def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
-        """Decode a command. The simulated next release uses a new version byte for the same commands, so map
-        that back."""
+        """Decode a command. The simulated next release changes only the version byte, so reset that byte first."""
         is_next = self._process.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
         return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)
 
@@ -90,8 +88,7 @@ class WatchedReplica(Replica):
 
 
 class SimProcess:
-    """One run of a node's process, from its start until it ends. `release` is the newest command version that
-    it knows."""
+    """A node's process, from its start until it ends. `release` is the newest command version that it knows."""
 
     def __init__(self, name: str, loop: ConnectedLoop, release: int) -> None:
         self.name, self.loop, self.release = name, loop, release
@@ -107,7 +104,7 @@ class SimProcess:
         self.is_open = False
         self.commit_seen = 1
         self.role_seen = "follower"
-        # The value of RaftNode.standing at the last check.
+        # The node's role, term, commit index and membership index at the last check of the invariants.
         self.standing_seen: tuple[int, int, int, int] | None = None
         self.applied_index = 1
         # The incarnation (random id) that the data directory had when this process started.

@@ -1,7 +1,7 @@
 """Simulates the S3 buckets that hold the backups, and the unreliable route from each cluster to them.
 
-Only the requests are simulated. The product's real `BucketStore` interprets the replies, so the simulator finds replies
-that it misreads. All requests in one step of a node's worker thread take effect at the same moment.
+Only the S3 requests are simulated. The product's real `BucketStore` interprets the replies, so the simulator also finds
+bugs in that class. A node's worker thread runs in steps, and all requests of one step take effect at the same moment.
 """
 
 import random
@@ -22,13 +22,13 @@ from raftpay.lab.sim.settings import EPOCH_NS
 CONDITION_S: Final = (0.2, 3.0)
 QUICK_S: Final = (0.001, 0.03)
 SLOW_S: Final = (0.2, 2.0)
-# A request that its sender has given up may still take effect within this time.
+# A write whose reply was lost may still take effect up to this long after it was sent.
 LATE_S: Final = 3.0
 # While the store is flaky, this fraction of the requests fails.
 FLAKY_SHARE: Final = 0.2
-# A page of a listing has far fewer keys than S3's thousand, so that listings span several pages.
+# A page of a listing has this many keys, far fewer than S3's thousand, so that listings span several pages.
 PAGE_KEYS: Final = 16
-# A full store still accepts objects up to this size. The records of a promotion fit, but a block of payments does not.
+# A full store still accepts objects up to this size, so a standby can record its promotion but no log block fits.
 FULL_OBJECT_BYTES_MAX: Final = 300
 EVERYONE: Final = "all nodes"
 
@@ -73,12 +73,12 @@ class StoreRoute:
         self, schedule: SimScheduler, rng: random.Random, buckets: Buckets, *, healthy_weight: int = 0
     ) -> None:
         self.schedule, self.rng, self.buckets = schedule, rng, buckets
-        # A real store stays full for a long time, so FULL is only used for lasting outages and never drawn at random.
+        # The conditions to draw from at random. FULL is left out, because a real store is never full only briefly.
         self._conditions = [StoreCondition.WELL] * healthy_weight + [
             condition for condition in StoreCondition if condition is not StoreCondition.FULL
         ]
         self._condition, self._until_s = StoreCondition.WELL, 0.0
-        # If true, the store has no more random failures.
+        # If true, random failures are turned off. The outages in `cuts` still apply.
         self.is_sound = not healthy_weight
         # The lasting outages, keyed by the name of the affected node or by EVERYONE.
         self.cuts: dict[str, StoreCondition] = {}
@@ -150,7 +150,8 @@ class SimRequests:
         self.get(name)
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
-        # A wrong server answers every request, so a merely flaky store never returns this false empty listing.
+        # A wrong server returns a listing that looks empty. Check the lasting condition rather than `_condition`,
+        # because a flaky store must not do this for single requests.
         if self._route.condition(self._name) is StoreCondition.WELCOME_PAGE:
             return
         prefix = f"{folder}/"

@@ -1,12 +1,12 @@
 """Two simulated clients that read the ledger throughout all faults, and check what they read.
 
 `ChangeReader` follows the change events, and keeps only its cursor across a restart. It must see exactly the events of
-the log, with no gap or duplicate, and they must rebuild every account. Its cursor may be refused only after a recovery
-that lost data, and it then rewinds as docs/develop/events.md describes.
+the log, with no gap or duplicate. Those events must be enough to rebuild every account. The cluster may refuse the
+cursor only after a recovery that lost data. The reader then rewinds as docs/develop/events.md describes.
 
-`BalanceSheetReader` sums balances in parts so small that payments and elections happen in between. Each sum must match
-the events up to its position, and include every payment acknowledged before the query. A query for a past time must
-repeat the answer given at that time.
+`BalanceSheetReader` sums the balances in many small requests, so that payments and elections happen in between. Each
+sum names a position in the change events, and must match the events up to there. It must include every payment that was
+acknowledged before the query. A query for a past time must repeat the answer given at that time.
 """
 
 import asyncio
@@ -99,7 +99,7 @@ class ChangeReader:
         self._seen += changes
 
     def check(self, ledger: Ledger) -> None:
-        """Check the events read against the final ledger. Only hold expiries may have come after the reader stopped."""
+        """Check the events read against the final ledger. The only unread events allowed are later hold expiries."""
         first = lineage_of(self._losses[0].rewind_to if self._losses else self._mirror.cursor)
         logged, count = list(all_changes(ledger, Lineages(first, tuple(self._losses)))), len(self._seen)
         for undone in self._undone:
@@ -127,7 +127,7 @@ def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
         after, is_end = page.cursor, page.is_end
 
 
-# This query gives one line for each payer account. Accounts that a fault may corrupt have another id prefix.
+# Asks for one total per payer account (ids starting with "a"). This leaves out the accounts that a fault may corrupt.
 _PER_ACCOUNT_QUERY: Final = BalancesQuery("a", depth=9)
 _SUMS_MAX: Final = 24
 _SUMS_PROPERTY: Final = "sums are exact"
@@ -177,7 +177,7 @@ class BalanceSheetReader:
             await asyncio.sleep(rng.uniform(*RETRY_AFTER_S))
 
     def check(self, ledger: Ledger) -> None:
-        """Check each sum against the final ledger's events, unless a failover may have lost the summed payments."""
+        """Check each sum against the final ledger's change events. Skip this if a failover may have lost payments."""
         if self.program.client_history.has_lost_writes:
             return
         mirror, waiting = LedgerMirror(), [sheet for sheet in self.sheets if sheet.items]

@@ -1,12 +1,12 @@
 """Generates the simulated payers' requests beyond plain transfers. workload.py mixes them into the load.
 
-- `AdminGenerator` grants and revokes access, and freezes accounts. It avoids the payers' own names and accounts.
+- `AdminGenerator` grants and revokes access, and freezes accounts. It never locks out the payers or their accounts.
 - `ApplicationGenerator` sends transactions, metadata and searches, and checks that a retry gets the original answer.
-- `CardGenerator` sends forced debits, adjusted and partly captured holds, refunds and value dates, and recomputes their
-  totals from the transfers.
+- `CardGenerator` sends forced debits, adjusted and partly captured holds, refunds and value dates. It checks the
+  ledger's totals for them by recomputing those from the transfers.
 - `QueryGenerator` sends every kind of query, and checks that a transfer reported as created is found.
 
-The first three are active only in some runs. Each has its own random stream, so it does not change a seed's other
+The first three are active only in some runs. Each has its own random generator, so it does not shift a seed's other
 draws. linearizability.py checks every answer against the log, so the checks here cover only what the log cannot show.
 """
 
@@ -44,7 +44,7 @@ from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSA
 from raftpay.protocol import ExpiringAccess, Operations, Role
 from raftpay.server.query_replies import RESTART_ADVICE
 
-# Admin requests occur in this fraction of runs, and then make up the second fraction of the operations.
+# ADMIN_SHARE of all runs send admin requests. In those runs, they are _ADMIN_OPERATION_SHARE of the operations.
 ADMIN_SHARE: Final = 0.2
 _ADMIN_OPERATION_SHARE: Final = 0.1
 _NAMES: Final = 20
@@ -78,7 +78,7 @@ class AdminGenerator:
         return lambda client: client.list_access()
 
 
-# Application requests occur in this fraction of runs, and then make up the second fraction of the operations.
+# APPLICATION_SHARE of all runs send application requests. There they are _APPLICATION_OPERATION_SHARE of all requests.
 APPLICATION_SHARE: Final = 0.4
 _APPLICATION_OPERATION_SHARE: Final = 0.4
 # Metadata has only this many distinct values, so that a search finds many matches.
@@ -96,7 +96,7 @@ class ApplicationGenerator:
         self._opened = ["nobody"]
 
     def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
-        """Return a random operation, or None to leave this turn to others. `single` makes a transfer with a new id."""
+        """Return a random operation, or None if another generator should choose. `single` makes a new transfer."""
         rng = self.rng
         if rng.random() >= _APPLICATION_OPERATION_SHARE:
             return None
@@ -162,12 +162,13 @@ class ApplicationGenerator:
             transfer, result = self._client_history.last_refused
             self._client_history.note_repeat([transfer])
             outcome = await client.create_transfer(transfer)
-            # The original reason for the refusal is None if the deadline passed before it could be looked up.
+            # A retry must repeat the first refusal's reason. It may be None if the client ran out of time to look it
+            # up.
             is_right = outcome.result is CreateTransferResult.ID_ALREADY_FAILED and outcome.reason in (result, None)
             self._client_history.check_retry(transfer, outcome, is_right=is_right)
 
 
-# Card requests occur in this fraction of runs, and then make up the second fraction of the operations.
+# CARD_SHARE of all runs send card requests. In those runs, they are _CARD_OPERATION_SHARE of the operations.
 CARD_SHARE: Final = 0.25
 _CARD_OPERATION_SHARE: Final = 0.5
 _TODAY: Final = Calendar().day_of(EPOCH_NS)
@@ -185,7 +186,7 @@ class CardGenerator:
         self._payments = ["nothing"]
 
     def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
-        """Return a random operation, or None to leave this turn to others. `single` makes a transfer with a new id."""
+        """Return a random operation, or None if another generator should choose. `single` makes a new transfer."""
         rng = self.rng
         if rng.random() >= _CARD_OPERATION_SHARE:
             return None
@@ -198,7 +199,7 @@ class CardGenerator:
         if choice < 0.7:
             flags, amount = rng.choice([(0, 3), (TAKE_REST, None), (TAKE_REST | FORCED, None)])
             refund = Transfer(new.id, "", "", amount, flags=REVERSAL | flags, target_id=rng.choice(self._payments))
-            # Later refunds may reverse this refund, or refund its payment again, as happens in a dispute.
+            # Add both as targets of later refunds, so that a refund may be reversed, or a payment refunded again.
             self._payments += [refund.id, refund.target_id]
             return ClientOperation([replace(refund, value_date=rng.choice([None, None, date_of(_TODAY - 1)]))])
         if choice < 0.82:
@@ -235,8 +236,7 @@ class CardGenerator:
         return rng.choice(asks)
 
     def check(self, ledger: Ledger, trace: SimTrace) -> None:
-        """Check that holds and refunds add up in the final ledger, and that no closed period changed. Raises
-        ViolationError."""
+        """Check that holds and refunds add up in the final ledger, and that no closed accounting period changed."""
         made = [one for one in items_of(ledger.query_transfers, TransferQuery(), {}) if not one.is_successor]
         closed = ""
         for one in made:
@@ -277,7 +277,7 @@ def _problems(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
 
 # The page sizes are small, so that query results span many pages.
 PAGE_SIZES: Final = (1, 3, 20)
-# These fractions of the queries read one node's local state, either however stale or at most AGE_MAX_S old.
+# LOCAL_READ_SHARE of the queries accept a state of any age, and RECENT_READ_SHARE one that is at most AGE_MAX_S old.
 LOCAL_READ_SHARE: Final = 0.1
 RECENT_READ_SHARE: Final = 0.1
 AGE_MAX_S: Final = 0.4
@@ -349,7 +349,7 @@ async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
             read=read,
         )
     except Rejected as error:
-        # The cursor may be refused if a standby took over with data loss between the two pages. Then start again.
+        # If a failover lost data between the two pages, the cursor is refused. Then read from the first page again.
         if RESTART_ADVICE not in str(error):
             raise
         await _pages(client, query, read)

@@ -1,8 +1,8 @@
 """Simulates time, event loops and threads: one scheduler for the whole run, and an asyncio loop on it for each process.
 
-The product's code runs on a `NodeLoop` as on a real loop. An outside event runs as one iteration, together with all
-callbacks that it schedules with `call_soon`. An iteration takes time, so events that arrive meanwhile are handled
-together afterwards. A paused process handles nothing until it resumes.
+The product's code runs on a `NodeLoop` as on a real loop. Each event, such as a message or a timer, starts one loop
+iteration, which also runs all callbacks scheduled with `call_soon`. An iteration takes simulated time, and events that
+arrive meanwhile are handled together afterwards. A paused process handles nothing until it resumes.
 
 `SimSyncs` and `SimSteps` replace a node's threads. Their work takes simulated time, and the process may end in the
 middle of it. This module knows nothing of Raft, messages or faults.
@@ -27,7 +27,7 @@ from raftpay.storage.journal import SyncJob
 
 # Each iteration of a simulated event loop takes this many simulated seconds.
 ITERATION_S: Final = 0.00005
-# A loop drops its finished tasks once it tracks this many tasks.
+# A loop forgets its finished tasks whenever its list of tasks reaches this length.
 TASKS_KEPT: Final = 64
 # The scheduler checks for the end of a run only once per this many events. Checking each time would cost 5% of a run.
 CHECK_EVERY: Final = 16
@@ -36,8 +36,7 @@ Callback = Callable[..., object]
 
 
 class SimScheduler:
-    """Holds the simulated time, and runs events in order of time. Simultaneous events run in the order of
-    scheduling."""
+    """Keeps the simulated time, and runs events in order of time. Ties run in the order in which they were added."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -63,8 +62,7 @@ class SimScheduler:
         heappush(self._heap, (self.now_s + delay_s if delay_s > 0.0 else self.now_s, self._count, callback, args))
 
     def run_until(self, end_s: float, is_over: Callable[[], bool]) -> None:
-        """Run events until the time `end_s`, or until `is_over` is true. It is checked first, then every CHECK_EVERY
-        events."""
+        """Run events until the time `end_s`, or until `is_over()` is true, which is asked every CHECK_EVERY events."""
         heap, left = self._heap, 0
         while heap and heap[0][0] <= end_s:
             if left == 0:
@@ -78,15 +76,13 @@ class SimScheduler:
             self.now_s = max(self.now_s, end_s)
 
     def enter(self, loop: "NodeLoop | None") -> None:
-        """Make asyncio regard this loop as the running one. This costs a system call, so it is done only on a
-        change."""
+        """Make asyncio regard this loop as the running one. Skip that if it already does, to save a system call."""
         if loop is not self.entered:
             self.entered = loop
             asyncio._set_running_loop(loop)
 
     def engine_clock(self) -> float:
-        """Return the monotonic clock of the node whose code is running. All Raft engines share this one clock
-        function."""
+        """Return the monotonic clock of whichever node is running now. All Raft engines share this one function."""
         loop = self.running
         if loop is None:
             return self.now_s
@@ -129,18 +125,18 @@ class NodeLoop(asyncio.AbstractEventLoop):
         # The loop's owner sets this function, which is called after each iteration.
         self.after_iteration: Callable[[], None] = lambda: None
         self._ready: deque[SimHandle] = deque()
-        # Outside events wait here while the loop is busy or paused.
+        # Events such as messages and timers wait here while the loop is busy or paused.
         self._inbox: deque[tuple[Callback, tuple[object, ...]]] = deque()
         self._busy_until_s = 0.0
         self._is_wake_due = False
         # The simulated time that has passed within the current iteration.
         self.spent_s = 0.0
-        # A pending stall, given as the number of clock readings until it happens and its length in seconds.
+        # A pending stall fault: how many more clock readings until it strikes, and how many seconds it lasts.
         self.stalls: tuple[int, float] | None = None
         self._tasks: list[asyncio.Task[Any]] = []
-        # The seconds that the monotonic clock has missed during suspends, and the part that the boot clock missed too.
+        # The seconds that the monotonic clock and CLOCK_BOOTTIME, respectively, did not count during suspends.
         self.suspended_s = self._boot_missed_s = 0.0
-        # Suspends may overlap. Timers that come due meanwhile are scheduled again when the last one ends.
+        # The number of active suspends, which may overlap, and the time at which the first of them began.
         self._suspend_count, self._suspended_at_s = 0, 0.0
         self._held_timers: list[tuple[SimHandle, float]] = []
         self.is_paused = False
@@ -170,8 +166,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
                 if handle.callback is not None:
                     handle.callback(*handle.args)
         except Exception:
-            # A crash in the middle of a write aborts the iteration with an exception, and the owner then ends the
-            # process.
+            # Swallow the exception with which a simulated crash aborts a write. `after_iteration` ends the process.
             if not self.has_crashed:
                 raise
         finally:
@@ -229,7 +224,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
                 coroutine.close()
 
     def stall(self, readings: int, seconds: float) -> None:
-        """Stall the process for `seconds` at the `readings`-th next reading of its clock, whatever it is doing then."""
+        """Make the process hang for `seconds` once it has read its clock `readings` more times."""
         self.stalls = (readings, seconds)
 
     def spend(self, seconds: float) -> None:
@@ -263,11 +258,10 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return self.offset_s + (self._schedule.now_s + self.spent_s) * self.rate
 
     def reading(self) -> float:
-        """Return the loop's clock without counting towards a pending stall, so that checkers do not disturb the
-        node."""
+        """Return the loop's time like `time`, but without bringing a pending stall closer. The checkers use this."""
         return self.offset_s + (self._schedule.now_s + self.spent_s) * self.rate
 
-    # These methods override asyncio's with narrower types. The methods that the product never calls stay abstract.
+    # The next three methods narrow asyncio's signatures, hence the `type: ignore` comments.
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> SimHandle:  # type: ignore[override]  # fewer type variables
         handle = SimHandle(callback, args)
         self._ready.append(handle)
@@ -316,7 +310,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return self.is_dead
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Fail on any unhandled exception, unless the process is dead, in which case abandoned futures are expected."""
+        """Fail on any unhandled exception. Ignore those of a dead process, which leaves abandoned futures behind."""
         if not self.is_dead and context.get("exception") is not None:
             raise AssertionError(f"unhandled on a simulated loop: {context}")
 
@@ -326,14 +320,13 @@ def _do_all(callbacks: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
         callback(*args)
 
 
-# One step of writing or checking a snapshot takes a time in this range.
+# By default, each step of a worker thread's job, such as writing a snapshot, takes a time in this range.
 STEP_S: Final = (0.0001, 0.004)
 
 
 @dataclass(frozen=True, slots=True)
 class ThreadHost:
-    """What a simulated thread needs from its process. `on_crash` is called if the process crashes in the
-    thread's work."""
+    """What a simulated thread needs from its process. `on_crash` is called if a crash interrupts the thread's work."""
 
     schedule: SimScheduler
     rng: random.Random
@@ -355,7 +348,7 @@ class SimSyncs:
     def submit(self, job: SyncJob) -> None:
         rng = self._host.rng
         job.took_s = lasts_s = rng.uniform(*self._lasts_s())
-        # The fsync takes effect at this random moment, so data written later is not durable when the fsync returns.
+        # The fsync takes effect at a random moment before it returns. Data written after that is not made durable.
         synced_s = rng.random() * lasts_s
         self._host.schedule.after(synced_s, self._run, job, lasts_s - synced_s)
 
@@ -420,5 +413,5 @@ class SimSteps:
         self._series.popleft()
         if self._series:
             self._later()
-        # Call `done` last, because it may submit another job, which starts by itself if the queue is empty.
+        # Call `done` last. It may submit a job to the empty queue, and the lines above would start that job twice.
         self._host.loop.deliver(done, error)

@@ -1,16 +1,15 @@
 """Configures disk scrubbing for a simulated run, and checks what the scrubber finds and repairs.
 
-1. Reported damage is real, whatever is compacted, truncated or replaced meanwhile.
+These rules must hold:
+1. The scrubber reports only real damage, even if files are compacted, truncated or replaced while it reads them.
 2. A rewritten entry equals the original byte for byte, and does not count as synced before it is on disk.
    `WatchedJournal` checks this at each such write.
-3. After a repair, a journal segment's header and entries are as they were appended, and a history file or derived file
+3. A repaired journal segment has its original header and entries. Any other repaired file of the history or its indexes
    is as it was before the fault.
-4. Once the faults are over, everything that a running node scrubs is repaired in time, except what must wait for the
-   next snapshot.
-5. A node stops only while its disk is damaged. node.py checks this.
+4. Once the faults are over, a running node repairs all damage in time, except what only its next snapshot replaces.
+5. A node stops itself for damage only if its disk really is damaged. node.py checks this.
 
-A fully repaired disk counts as never damaged, so its node's claims are checked in full again, and another disk may then
-be damaged.
+A fully repaired disk counts as intact again. All durability checks then apply to it, and a fault may damage another.
 """
 
 import random
@@ -65,8 +64,7 @@ class WatchedScrubbing(Scrubber):
         self._name, self._journal, self._invariants, self._on_whole = name, parts.journal, invariants, on_whole
         # For each file found damaged, the number of disk faults up to then, and the file's undamaged content.
         self._found: dict[str, tuple[int, bytes | None]] = {}
-        # The number of disk faults when the scrubber started on the current file, and whether that file was damaged
-        # then.
+        # The disk's count of faults, and whether the current file was damaged, as of when the scrubber began that file.
         self._looked = (0, False)
 
     @property
@@ -112,8 +110,8 @@ class WatchedScrubbing(Scrubber):
     def unrepaired(self) -> list[str]:
         """Return the damaged files that a scrub pass should have found and repaired.
 
-        Snapshots are left out, because no new one can be taken until another entry is applied. So are journal segments
-        that wait to be compacted away after the next snapshot.
+        Snapshots are left out, because a damaged one can be replaced only after another entry is applied. Journal
+        segments that the next snapshot will make obsolete are left out too.
         """
         archive, damaged = self._parts.archive, self._sim_disk.damaged()
         names = {*(file.name for file in archive.files), *archive.derived}

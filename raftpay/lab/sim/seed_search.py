@@ -87,14 +87,14 @@ class SeedTally(msgspec.Struct):
 def search(
     seeds: Iterator[int], like: SimPlan, *, until_s: float = float("inf"), report: Callable[[SimOutcome], None]
 ) -> SeedTally:
-    """Run the plan `like` with each seed until `time.monotonic` reaches `until_s`, passing each outcome to `report`."""
+    """Run the plan `like` once per seed, and pass each outcome to `report`. Stop at the monotonic time `until_s`."""
     tally, began_s = SeedTally(), time.process_time()
     with _frozen():
         for seed in seeds:
             outcome = simulate(replace(like, seed=seed))
             tally.add(outcome)
             report(outcome)
-            gc.collect()  # The collector is off during a run, which leaves thousands of reference cycles behind.
+            gc.collect()  # Free the run's thousands of reference cycles now, because automatic collection is off.
             if time.monotonic() >= until_s:
                 break
     tally.cpu_s = time.process_time() - began_s
@@ -102,8 +102,7 @@ def search(
 
 
 def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], None]) -> SeedTally:
-    """Run the seeds from `like.seed` on in `jobs` child processes for `seconds`. `report` is told of crashed
-    children."""
+    """Run seeds from `like.seed` upwards in `jobs` child processes for `seconds`. Report any crash to `report`."""
     children = []
     for place in range(jobs):
         command = [
@@ -132,7 +131,7 @@ def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], No
 
 def cores() -> int:
     """Return the number of CPU cores that this process may use."""
-    if hasattr(os, "sched_getaffinity"):  # macOS does not have this function.
+    if hasattr(os, "sched_getaffinity"):  # macOS lacks `sched_getaffinity`.
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 

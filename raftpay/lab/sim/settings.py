@@ -44,9 +44,10 @@ LONG_TAIL_BYTES: Final = 1 << 20
 # With SEALED a run seals several history segments, and with UNSEALED it seals none.
 SEALED: Final = WindowSizes(block_entries=16, segment_entries=64)
 UNSEALED: Final = WindowSizes(block_entries=512, segment_entries=1 << 16)
-# This cache holds only one page and the filters of two history segments.
+# This history cache fits only one page and the Bloom filters of two segments, so that most reads go to disk.
 TINY_CACHE: Final = HistoryConfig(cache_bytes_max=4096 + 256)
-# Earlier releases could not count rows, holds, cursors or indexed ids beyond these values, so some runs cross them.
+# In earlier releases, the numbers of rows, holds, cursors or indexed ids could not exceed these limits. Some runs start
+# counting just below one of them, to test that the limit is gone.
 OLD_LIMITS: Final = (2**31, 2**32, 10**10)
 
 
@@ -56,7 +57,7 @@ def client_address(name: str) -> str:
 
 
 def peer_address(name: str) -> str:
-    """Return a node's peer address. Only probes use it, because the simulated network connects nodes by name."""
+    """Return a node's peer address. The simulated network routes by name, so only liveness probes use the address."""
     return f"{name}:71"
 
 
@@ -79,12 +80,12 @@ def cluster_config(
 class SimSettings:
     """The node configuration of one run."""
 
-    # The heartbeat interval. A longer one means fewer simulated events between two elections.
+    # The heartbeat interval. A longer one makes a run cheaper, because there are fewer messages to simulate.
     heartbeat_s: float
-    # These vary whether lagging followers are served from memory, disk or a snapshot, whether history is sealed,
-    # whether row numbers start just below a former limit, and whether disks are scrubbed.
+    # The storage options. They differ by run, to vary where a leader reads old entries from (memory, disk or a
+    # snapshot), whether history is sealed, where row numbers start, and whether disks are scrubbed.
     replica: ReplicaOptions
-    # The limit on commands in flight decides whether an isolated leader leaves one conflicting entry or many.
+    # Its limit on commands in flight differs by run, so that an isolated leader logs one conflicting entry or many.
     commit: CommitConfig
 
     @classmethod
@@ -116,6 +117,6 @@ class SpareLayout:
 
 
 def first_number(seed: int) -> int:
-    """Draw the number of a run's first ledger row, from a separate random stream so that other draws stay the same."""
+    """Draw the number of a run's first ledger row: either 0, or a number just below one of OLD_LIMITS."""
     rng = random.Random(f"first number {seed}")
     return rng.choice((0, rng.choice(OLD_LIMITS) - rng.randrange(400)))

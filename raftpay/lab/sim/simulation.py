@@ -48,7 +48,7 @@ RECOVERY_S: Final = 12.0
 # in an idle cluster.
 REPAIR_S: Final = 12.0
 LAST_EVENTS: Final = 60
-# To shorten a failing run, try these numbers of requests, the fewest first.
+# To shorten a failing run, `shrink` first reruns it with each of these numbers of requests.
 SHORTER_REQUESTS: Final = (50, 150)
 
 
@@ -66,9 +66,9 @@ class SimPlan:
     scenario: BackupScenario | None = None
     # Whether the seed may give the cluster a spare node.
     spares: bool = False
-    # Tests whose seeds were chosen without card requests set this to False.
+    # Tests set this to False if their seeds reach the tested situation only in a run without card requests.
     may_use_cards: bool = True
-    # Whether the scenario that the seed draws has a synchronous backup.
+    # If true, the run always has a backup, and that backup is synchronous.
     is_synchronous: bool = False
 
     def command(self) -> str:
@@ -108,8 +108,6 @@ class SimOutcome:
 
 
 class Simulation:
-    """Builds and runs one simulation, with its cluster, clients, faults and checks."""
-
     def __init__(
         self,
         run: SimPlan,
@@ -163,7 +161,7 @@ class Simulation:
             self.trace,
             admin=AdminGenerator(run.seed, has_spare=bool(layout.spares)),
             requests=run.requests,
-            # In a run with a failover, spread the requests further, so that enough of them come after the takeover.
+            # With a failover, spread the requests over more time, so that enough of them come after the takeover.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
         )
         self.workload.split_lists(run.seed, sockets, self.trace)
@@ -203,8 +201,7 @@ class Simulation:
             self._compare()
 
     def begin(self) -> None:
-        """Start the nodes, the clients and the fault plan. With slow links, also run up to the time of the
-        first fault."""
+        """Start the nodes, the clients and the fault plan. If the links are slow, also run until the first fault."""
         self.cluster.start()
         self.cluster.bootstrap()
         self.workload.start()
@@ -236,7 +233,6 @@ class Simulation:
         self.network.is_narrow = False
 
     def counted(self) -> RunCounts:
-        """Return the counts of what has happened in the run so far."""
         counts = self.invariants.counts
         counts.answered, counts.commands = self.workload.answered, len(self.invariants.committed)
         counts.starts = sum(member.starts for member in self.members)
@@ -270,8 +266,7 @@ class Simulation:
     # ---- the phases after the faults have stopped
 
     def _recover(self) -> None:
-        """Stop the faults, and check liveness: all requests are answered, all nodes catch up, and a new write
-        succeeds."""
+        """Stop the faults. Check that all requests are answered, all nodes catch up, and a new write succeeds."""
         self.faults.stop()
         self.standby.stop_faults()
         self.backup.stop_faults()
@@ -287,7 +282,7 @@ class Simulation:
             states = f"{self.cluster.states()}{self.standby.states()}"
             raise self.trace.violated("liveness", f"{RECOVERY_S} s after the last fault: {states}; answered {answered}")
         self.recovered_s = self.schedule.now_s
-        # Holds may expire meanwhile, so wait until all nodes have applied that too before their ledgers are compared.
+        # Wait for the repairs. Also wait for all nodes to catch up again, as expiring holds may add new entries.
         self._pass_time(self.recovered_s + REPAIR_S, lambda: not self._unrepaired() and self._is_caught_up())
         if unrepaired := self._unrepaired():
             raise self.trace.violated("damage is repaired", f"{REPAIR_S} s later: {'; '.join(unrepaired)}")
@@ -351,7 +346,8 @@ class Simulation:
 
 @contextmanager
 def without_logs_and_gc() -> Iterator[None]:
-    """Disable logging and the cyclic garbage collector, which would take a fifth of a run's time and free little."""
+    """Disable logging and the cyclic garbage collector. The collector would take a fifth of the time and free
+    little."""
     disabled, is_collecting = logging.root.manager.disable, gc.isenabled()
     logging.disable(logging.CRITICAL)
     gc.disable()
@@ -417,7 +413,7 @@ def shrink(failed: SimOutcome, *, runs_max: int = 120) -> SimOutcome:
 
 
 def check_kinds(names: Sequence[str]) -> tuple[str, ...]:
-    """Return the named fault kinds in the order of KINDS, also accepting "all" and "none". Raises ValueError."""
+    """Return the named fault kinds in the order of KINDS. Accepts "all" and "none". Raises ValueError for others."""
     if list(names) == ["none"]:
         return ()
     if list(names) in (["all"], []):

@@ -1,6 +1,7 @@
 """Slows down simulated nodes without stopping them, and checks that leadership does not flap as a result.
 
-A slow leader may step aside, but not within APART_S after it last did so, or after it heard that another leader did.
+A slow leader may step aside, that is, hand over its leadership. It must first wait APART_S after the last time that it,
+or any other leader that it knows of, stepped aside.
 """
 
 import random
@@ -13,11 +14,11 @@ from raftpay.lab.sim.trace import RunCounts, SimTrace
 from raftpay.raft.messages import Ping
 
 KIND: Final = "sick"
-# A slow leader steps aside after this time, because the default is longer than a simulated run.
+# A slow leader hands over its leadership after this time. The product's default is too long for a simulated run.
 STEP_ASIDE_S: Final = 2.0
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
-# Two step-asides must be this far apart. That is a little less than the product's minimum, because clocks drift.
+# The least time between two handovers by slow leaders. It is a little below the product's minimum, as clocks drift.
 APART_S: Final = 4.5
 
 
@@ -52,7 +53,7 @@ def slow_links(network: Network, name: str, others: list[str], rng: random.Rando
 
 
 class StepAsideChecker:
-    """Checks that one node process does not step aside too soon after the last step-aside that it knows of."""
+    """Checks that a slow leader does not hand over too soon after the last such handover that it knows of."""
 
     def __init__(self, name: str, trace: SimTrace, counts: RunCounts) -> None:
         self._name, self._trace, self._counts = name, trace, counts
@@ -61,8 +62,8 @@ class StepAsideChecker:
 
     def received(self, peer: str, ping: Ping) -> None:
         if ping.health.aside_s is not None:
-            # Pings repeat the same figures for a second and may be delayed, so the earliest estimate is the most
-            # accurate.
+            # A ping says how long ago the peer stepped aside. It may be stale or delayed, which makes the estimate too
+            # late. So keep the earliest estimate for the same handover.
             at_s, known_s = self._trace.now_s() - ping.health.aside_s, self._known_s.get(peer, float("-inf"))
             self._known_s[peer] = at_s if at_s > known_s + APART_S else min(at_s, known_s)
 

@@ -18,7 +18,7 @@ WAY_S: Final = (0.0002, 0.0015)
 # Responses to the client at FAR_ADDRESS take FAR_S seconds longer, as if it were far away.
 FAR_ADDRESS: Final = "127.0.0.3:1"
 FAR_S: Final = 0.06
-# Within this time after a machine is back, TCP retransmits and learns that the connection no longer exists.
+# After a machine returns from a power loss, its peers learn within this time that their old connections are gone.
 RETRANSMIT_S: Final = 0.3
 
 # All simulated clients present this one certificate, whose name has every permission.
@@ -176,8 +176,7 @@ class Sockets:
         host.sockets.clear()
 
     def dial(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
-        """Open a connection to `address`. As with a real kernel, a listener accepts even while its process is
-        paused."""
+        """Open a connection to `address`. As with a real kernel, a paused process still accepts connections."""
         there = self._listening.get(address)
         if there is None and address in self._dark:
             return

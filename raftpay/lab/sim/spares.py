@@ -1,7 +1,7 @@
-"""Gives some simulated runs a spare node, plans the long outages that make it replace a voter, and checks the
-replacement.
+"""Gives some simulated runs a spare node, plans outages that make it replace a voter, and checks the replacement.
 
-Each membership is checked when its leader logs it, using the true time and the messages that the leader has received.
+Each new membership is checked when the leader appends it to its log. The checks use the true simulated time, and the
+times at which the leader really heard from each voter.
 """
 
 import random
@@ -18,9 +18,9 @@ from raftpay.replica.automatic_steps import pause_of
 # This fraction of the runs has a spare node.
 SHARE: Final = 0.25
 _OUTAGES: Final = ("kill", "wipe", "pause", "partition")
-# These outages are numbered from here, so that the numbers of a run's other faults do not change.
+# The faults that `outages` plans are numbered from here, so that a run's other faults keep their numbers.
 _FIRST_NUMBER: Final = 1000
-# A node's monotonic clock runs fast by less than this factor.
+# A node's monotonic clock runs at most this many times as fast as the true time.
 _DRIFT: Final = 1.05
 
 
@@ -34,8 +34,7 @@ def draw_layout(seed: int, nodes: int) -> SpareLayout:
 
 
 def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: float) -> list[Fault]:
-    """Plan outages that end just before the spare would replace the victim, during the replacement, or long
-    after it."""
+    """Plan node outages that end just before the spare would replace the node, during that, or long afterwards."""
     rng, usable = random.Random(f"outages {seed}"), [kind for kind in _OUTAGES if kind in kinds]
     faults, at_s = [], first_s
     for number in range(_FIRST_NUMBER, _FIRST_NUMBER + 3) if layout.spares and usable else ():
@@ -53,7 +52,7 @@ def check_change(
     before, trace = leader.raft.members, invariants.trace
     if len({*voters(before)} ^ {*voters(after)}) > 1:
         raise trace.violated("one voter changes at a time", f"{voters(before)} become {voters(after)}")
-    # A node that lost its disk loses its vote, but still counts as a seat, because it will vote again once rebuilt.
+    # A voter that is demoted because it lost its disk still counts as a voter here, as it votes again once rebuilt.
     demoted = [name for name in voters(before) if name in after and not after[name].is_voter]
     has_disk = any(before[name].incarnation == after[name].incarnation for name in demoted)
     if len(voters(after) if has_disk else intended_voters(after)) < configured:

@@ -1,21 +1,22 @@
-"""Checks the promises of a synchronous backup in a simulated run. These rules must hold:
+"""Checks that a cluster which takes over (the successor) loses nothing that a synchronous backup promised to keep.
 
-1. A successor has every entry that any node has applied in that mode, before or after the takeover. Whatever a client
-   has seen comes from an applied entry, so no acknowledged or revealed entry is lost.
-2. A successor keeps the lineage only if it has every entry that any node has applied at all.
+1. The successor has every entry that an old node applied while the backup was synchronous, even if that node applied it
+   after the takeover. Clients see only applied entries, so nothing that they saw is lost.
+2. The successor may claim that nothing was lost, by keeping the ledger's lineage id, only if it has every entry that
+   any old node has applied in any mode.
 """
 
 from raftpay.lab.sim.trace import SimTrace
 
 
 class SynchronousChecker:
-    """Compares what the nodes of one cluster apply with what its successor has."""
+    """Checks that the cluster which takes over has all entries that the old cluster's nodes have applied."""
 
     def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
-        # The last entry that any node has applied, and the last that was applied while the backup was synchronous.
+        # The highest log index that any node has applied, and the highest applied while the backup was synchronous.
         self.applied_max = self.promised_max = 0
-        # The last entry that the successor has, or None before it opens.
+        # The highest log index that the cluster which took over has inherited, or None before a takeover.
         self._inherited: int | None = None
         self._keeps_lineage = False
 

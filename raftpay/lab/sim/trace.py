@@ -34,7 +34,7 @@ class RunCounts(msgspec.Struct):
     snapshots_installed: int = 0
     # The number of ledger states that were restored from a local or a fetched snapshot.
     restored: int = 0
-    # The number of logs that were restarted after a fetched snapshot.
+    # The number of times that a node discarded its log and continued from a fetched snapshot.
     resets: int = 0
     compactions: int = 0
     # The number of complete scrub passes. The next two fields count the damaged files found and repaired.
@@ -45,7 +45,7 @@ class RunCounts(msgspec.Struct):
     healed: int = 0
     # The number of times that a node stopped because its ledger had diverged.
     wrong_books: int = 0
-    # The number of times that a slow leader stepped aside.
+    # The number of times that a slow leader handed over its leadership.
     asides: int = 0
     # The number of times that a spare replaced a dead voter.
     replacements: int = 0
@@ -56,7 +56,7 @@ class RunCounts(msgspec.Struct):
 
 
 EVENTS_KEPT = 400
-# Events are hashed in groups of this many pieces, which is faster than hashing each piece separately.
+# The trace buffers this many byte strings before it hashes them, which is faster than hashing each one separately.
 HASHED_AT_ONCE = 256
 _DOUBLE = struct.Struct("<d").pack
 
@@ -80,7 +80,7 @@ class SimTrace:
         self._hash = hashlib.blake2b(digest_size=16)
         self._unhashed: list[bytes] = []
         self._events: deque[tuple[float, str, str, bytes | None]] = deque(maxlen=EVENTS_KEPT)
-        # The first violation is stored here, because a node's task may die of the exception without reporting it.
+        # The first violation is kept here, because the exception alone may end a node's task without being seen.
         self.violation: ViolationError | None = None
 
     def violated(self, name: str, what: str) -> ViolationError:
@@ -112,8 +112,7 @@ class SimTrace:
         self._unhashed.clear()
 
     def digest(self) -> str:
-        """Return the hash of all events, which is equal for two runs only if the same things happened at the same
-        times."""
+        """Return the hash of all events and their times. Two runs have the same hash only if they ran identically."""
         self._hash_all()
         return self._hash.hexdigest()
 

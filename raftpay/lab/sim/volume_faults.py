@@ -27,14 +27,15 @@ KINDS: Final = {
 ALL_SHARE: Final = 0.3
 # Within this time, a peer must tell a node that it is running on an old copy of its data.
 NOTICED_S: Final = 1.5
-# The fault waits this long for some node to know more than the old copy holds. A lost dial takes 3 s to time out.
+# An old copy is put back only once some other node can tell that it lacks entries. The fault waits this long for that,
+# which allows for one connection attempt to time out (3 s).
 PUT_BACK_S: Final = 4.0
 POLL_S: Final = 0.01
 
 
 @dataclass(slots=True)
 class Volume:
-    """A disk that has been taken out of its node or copied, with its last log index and its incarnation."""
+    """A disk that was taken out of its node or copied, with its last log index and its incarnation (random id)."""
 
     disk: SimDisk
     notes: list[Any]  # Any: one value from each dict of `RaftInvariants.of_disks`
@@ -56,14 +57,13 @@ class VolumeFaults:
         )
         self._are_all_out = False
         self._copies: list[tuple[SimNode, Volume, random.Random]] = []
-        # True while an old copy has yet to be put back, or has yet to be noticed by its node.
+        # True while an old copy of a disk has yet to be swapped in, or its node has yet to notice that it is old.
         self.is_busy = False
 
     # ---- volumes that are not mounted
 
     def volume(self, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Restart a node on an empty directory. Return a function that remounts its disk, or None if that is unsafe
-        now."""
+        """Restart a node on an empty disk, and return a function that remounts its own. Return None if unsafe now."""
         if rng.random() < ALL_SHARE:
             return self._all_volumes()
         if self._are_all_out or not self._is_sound(member) or not self._membership_changer.may_lose(member.name):
@@ -73,8 +73,7 @@ class VolumeFaults:
         stand_in = member.disk
 
         def mount() -> None:
-            # Remounting discards what the node promised on its temporary disk, so do it only if a majority keeps that
-            # data.
+            # Remounting loses what the node stored on its temporary disk. Do it only if a majority stays intact.
             if member.disk is stand_in and self._is_sound(member) and self._membership_changer.may_lose(member.name):
                 self._put_in(member, volume)
                 self._membership_changer.remounted.add(member.name)
@@ -96,8 +95,7 @@ class VolumeFaults:
         return mount
 
     def _bootstrap_again(self) -> None:
-        """Try to bootstrap the cluster again, as an operator who finds an empty directory might. The attempt
-        must fail."""
+        """Try to bootstrap the cluster again, as an operator who finds an empty directory might. This must fail."""
         process = self._members[0].process
         if process is None or not process.is_open or self._are_all_out:
             return
@@ -111,23 +109,21 @@ class VolumeFaults:
     # ---- data directories that are replaced by older copies
 
     def copy(self, member: SimNode, rng: random.Random) -> bool:
-        """Stop a node and copy its disk, to put the copy back after all other faults. Return False if that is
-        impossible."""
+        """Stop a node and copy its disk, for `put_back` to use after all other faults. Return False if impossible."""
         process = member.process
         if not self._is_sound(member) or process is None or not process.is_open:
             return False
         incarnation = process.hard_state.incarnation
         member.end(why="stopped for a backup")
         disk = copy.deepcopy(member.disk, {id(member): member})
-        # Give the copy free space, because the end of a "full" fault frees only the original disk.
+        # Give the copy free space. If the disk is full now, the end of that fault frees only the original.
         disk.capacity_bytes = PLENTY_BYTES
         last_index = last_index_of(copy.deepcopy(disk, {id(member): member}), member.world.settings.replica.journal)
         self._copies.append((member, Volume(disk, self._notes_of(member), last_index, incarnation), rng))
         return True
 
     def put_back(self) -> None:
-        """Start replacing one node's disk with its old copy, as soon as another node can tell that the copy lacks
-        entries."""
+        """Replace one node's disk with its old copy, as soon as another node can tell that the copy lacks entries."""
         self.is_busy = bool(self._copies)
         if self.is_busy:
             self._try_put_back(self._schedule.now_s + PUT_BACK_S)
@@ -136,8 +132,8 @@ class VolumeFaults:
         for member, volume, rng in self._copies:
             knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
             if knowing is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
-                # Disarm pending faults on the informed node, which could silence it or crash it before it saves what it
-                # knows.
+                # `knowing` has to tell the node that its copy is old, so cancel any stall or crash that is pending for
+                # it.
                 assert knowing.process is not None
                 knowing.process.loop.stalls = None
                 knowing.disk.interrupt(0, None)
@@ -167,15 +163,17 @@ class VolumeFaults:
         return is_same and process.raft.known_index(member.name, volume.incarnation) > volume.last_index
 
     def _look(self, member: SimNode, knowing: SimNode, end_s: float, *, is_killed: bool) -> None:
-        """Wait until the node on the old copy has taken a new incarnation, then maybe kill the node that
-        informed it."""
+        """Wait until `member` learns that its disk is an old copy, and so takes a new incarnation (random id).
+
+        With `is_killed`, then kill `knowing`, the node that told it.
+        """
         process = member.process
         if process is not None and process.is_open and process.hard_state.incarnation != process.first_incarnation:
             self.is_busy = False
             if is_killed:
                 knowing.end(why="killed, it had noticed an older copy")
         elif self._schedule.now_s > end_s and knowing.role != "leader":
-            # An uninformed leader may have caught the node up before it was told. Then nothing is missing.
+            # Not a violation: a leader that did not know the copy was old may have sent the missing entries first.
             self.is_busy = False
         elif self._schedule.now_s > end_s:
             raise self._invariants.trace.violated(

@@ -21,14 +21,15 @@ from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
 ACCOUNTS: Final = 12
 PROGRAMS: Final = 4
 PAYERS_EACH: Final = 10
-# In each run, client processes are killed and restarted one of these numbers of times.
+# Each run picks one of these values as its number of client process restarts.
 RESTARTS: Final = (0, 0, 1, 4)
-# Payers start operations at multiples of one of these intervals. With a long interval, many requests arrive together
-# and share one command, as they do under load.
+# Each run picks one of these intervals, and its payers start operations only at multiples of it. With a long interval,
+# many requests arrive together and share one command, as they do under load.
 BEATS_S: Final = (0.001, 0.08, 0.2)
-# A batch request has one of these sizes. The largest makes an entry that takes long to cross a slow link.
+# A batch request has one of these numbers of transfers. The largest makes a log entry that is slow to replicate.
 BATCHES: Final = (2, 4, 40)
-# In this fraction of runs, clients split lists into parts of PART_EVENTS transfers, which fits the longest chain.
+# In this fraction of runs, clients send each list of transfers in parts of PART_EVENTS, which is just enough for the
+# longest linked chain.
 SPLITTING: Final = 0.12
 PART_EVENTS: Final = 4
 LIST_PARTS: Final = 8
@@ -39,8 +40,8 @@ HURRY: Final = 0.4
 class Workload:
     """Owns all simulated client processes and payers, and hands out their operations.
 
-    `nodes` holds the nodes' client addresses. A total of `requests` operations is spread over about `spread_s` seconds,
-    at a higher rate after an outage.
+    `nodes` has the nodes' client addresses. A total of `requests` operations is spread over about `spread_s` seconds.
+    After an outage, the payers speed up to catch up.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Workload:
         self.left, self._spread_s = requests, spread_s
         self.answered = 0
         self.is_closed = False
-        # The addresses of the successor cluster, which a client switches to once it is told that payments were lost.
+        # The addresses of the cluster that takes over. A client switches to them once told that payments were lost.
         self.successor_addresses: list[str] = []
         # The number of payers that are waiting for an answer.
         self.busy = 0
@@ -99,8 +100,7 @@ class Workload:
         return self.busy == 0 and (self.left <= 0 or self.is_closed)
 
     def split_lists(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
-        """In some runs, make the clients split their lists into small parts, and add a distant payer that sends only
-        lists."""
+        """In some runs, make clients send lists of transfers in small parts, and add a far-off payer of such lists."""
         rng = random.Random(f"parts {seed}")
         if rng.random() >= SPLITTING:
             return
@@ -266,9 +266,9 @@ class Workload:
 
 
 class _Lists:
-    """Supplies a distant payer with list after list of transfers, so that every fault hits a partly sent list.
+    """Supplies a far-off payer with lists of transfers nonstop, so that every fault interrupts a partly sent list.
 
-    These lists come on top of the workload's requests. `draw` makes one transfer.
+    These lists do not count towards the workload's `requests`. `draw` makes one transfer.
     """
 
     def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:

@@ -1,10 +1,11 @@
-"""Implements `raftpay drill system`, which strikes a whole payment system with disasters and follows the runbook to
-recover.
+"""Implements `raftpay drill system`, which breaks a whole payment system and recovers it by the runbook.
 
-`sites` runs the nodes, gateways and relays, and types the operator's commands. `shop` and `receiver` play the user's
-applications over HTTP. `disasters` has the scenarios, `rehearsal` their shared steps, and `checks` the comparisons.
-`automatic_recovery` drills the same system with a spare node and a standby that promotes itself, and
-`synchronous_failover` with a backup that must lose nothing.
+The modules are:
+- `sites` runs the nodes, gateways and relays, and types the operator's commands.
+- `shop` and `receiver` play the user's applications, which pay over HTTP and receive webhooks.
+- `disasters` has the scenarios, `rehearsal` their shared steps, and `checks` the final comparisons.
+- `automatic_recovery` drills the same system with a spare node and a standby that promotes itself.
+- `synchronous_failover` drills it with a synchronous backup, which must lose nothing.
 """
 
 from typing import Final

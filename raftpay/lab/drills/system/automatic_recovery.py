@@ -3,9 +3,9 @@
 - `raftpay drill system --unattended` destroys two voters and then their site. An operator acts only after payments and
   webhooks are back, to reconcile and to make the old site the standby.
 - `raftpay drill system cutoff` cuts a running primary off from the backup target, so its standby takes over. The
-  standby admits writes at once, so the shop continues with holds whose last changes were lost. This drill runs alone,
-  because the primary's lease would stop the payments that other disasters must lose.
-- `raftpay drill harmless` causes everyday events, to which neither the spare nor the standby may react.
+  standby accepts writes at once, so the shop goes on using holds whose latest changes were lost. This drill needs a
+  lease, so it runs alone: the other disasters rely on a primary that keeps paying without its backup.
+- `raftpay drill harmless` causes everyday events, which must not trigger the spare or the standby.
 """
 
 import json
@@ -33,10 +33,10 @@ from raftpay.lab.drills.verification import DrillFinding, finding
 from raftpay.ledger import Account, Transfer
 from raftpay.local.sickness import Sickness
 
-# Payments must resume within this time after the standby's silence period and the lease have run out.
+# Once the standby has waited out `silence_s` and `lease_s`, payments must resume within this further time.
 RESUMED_S_MAX: Final = 15.0
 _UNATTENDED_STEP: Final = 22
-# The doomed site keeps taking payments for this fraction of its lease while nothing reaches the backup.
+# Before a site is lost, it takes payments that reach no backup for at most this fraction of its lease.
 _UNBACKED_SHARE: Final = 0.3
 
 Say = Callable[[str], None]
@@ -80,7 +80,8 @@ def _destroy_voters(now: Rehearsal, times: AutomationTimes) -> None:
 def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random, say: Say) -> None:
     """Lose the primary site, time the automatic failover, and reconcile.
 
-    The old site's shop knows only that site's gateway, so its orders pause until their lost payments are restored.
+    The shop that paid before the loss knows only the old site's gateway. So it pauses until that site is back, by which
+    time its lost payments are restored. A second shop measures the failover.
     """
     sites, drill_log = system.sites, system.drill_log
     old, new = sites.live, sites.other
@@ -179,7 +180,7 @@ def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) 
 
 
 def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
-    """Reconcile after the old site has rejoined, so that `raftpay reconcile` must find the data set aside there."""
+    """Make the old site the standby, which moves its data aside, and then reconcile from that moved data."""
     live = now.sites.live
     now.sites.rejoin()
     options = [*(f"--old={disk}" for disk in now.sites.other.disks()), "--apply", "--yes", "--json"]
@@ -199,7 +200,7 @@ def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
 _HARMLESS_STEP: Final = 11
 _BULK: Final = 20_000
 _PARTITION_S: Final = (3.0, 8.0)
-# Events last this multiple of an automation timeout, to be clearly longer or clearly shorter than the timeout.
+# An event lasts this multiple of an automatic recovery's timeout, to be clearly longer or clearly shorter than it.
 _LONGER: Final = 1.3
 _SHORTER: Final = 0.3
 
@@ -265,8 +266,8 @@ class _Events:
             client.create_transfers([Transfer(f"{name}-{n}", f"{name}:a", f"{name}:b", 1) for n in range(_BULK)])
 
     def partition(self) -> None:
-        """Isolate the leader and then a random node for a few seconds. As with TCP, the delayed data arrives
-        afterwards."""
+        """Isolate the leader and then a random node for a few seconds. As with TCP, the data arrives late, not
+        never."""
         for name in (self._live.leader().name, self._rng.choice(self._live.cluster.names)):
             lasts_s = min(self._rng.uniform(*_PARTITION_S), _SHORTER * self._times.replace_after_s)
             self._live.cluster.slow(name, Sickness(link_ms=1000 * lasts_s))
@@ -275,7 +276,10 @@ class _Events:
             self._live.wait_applied(name)
 
     def outage(self) -> None:
-        """Take the backup target from both sites, and return it to the standby first, which is the riskiest order."""
+        """Cut both sites off from the backup target, and reconnect the standby first.
+
+        That order is the riskiest, because for a while the standby sees a working target and a silent primary.
+        """
         self._other.unmount(waits=False)
         self._live.unmount(waits=False)
         time.sleep(_LONGER * self._times.silence_s)

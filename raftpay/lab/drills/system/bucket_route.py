@@ -43,13 +43,13 @@ class BucketRoute:
 
 
 class _End(asyncio.Protocol):
-    """One of the two connections of a forwarded pair. The client's end has no `other` at first, and dials it."""
+    """One side of a forwarded connection. The side that faces the client opens `other`, its link to the server."""
 
     transport: asyncio.Transport
 
     def __init__(self, route: BucketRoute, other: "_End | None" = None) -> None:
         self._route, self._other = route, other
-        # These bytes have arrived while the other end was being dialled.
+        # The bytes that the client sent before the connection to the server was open.
         self._early = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

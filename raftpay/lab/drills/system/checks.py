@@ -1,5 +1,4 @@
-"""The checks of the system drill, which compare the shop's answers with the ledger, the webhook receiver and the
-export."""
+"""Checks for the system drill: compares the answers that the shop got with the ledger, the webhooks and the export."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -29,8 +28,7 @@ class BookedTransfer(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SystemEvidence:
-    """What the shop, the ledger, the webhook receiver and the export each hold once the shop has ended all its
-    holds."""
+    """The records of the shop, the ledger, the webhook receiver and the export, taken when no hold is open any more."""
 
     # The shop's requests that got their expected answer.
     told: Sequence[ShopRequest]
@@ -103,7 +101,7 @@ def _agrees(
 
 
 def all_listed(lost: Sequence[SentPayment], listed: Collection[str], where: str) -> DrillFinding:
-    """Check that every lost payment is in `listed`. The check also fails if the disaster lost nothing to test with."""
+    """Check that every lost payment is in `listed`. Fail if nothing was lost, as the drill then tested nothing."""
     unlisted = [line.id for line in lost if line.id not in listed] if lost else ["nothing was lost"]
     return finding("every loss is listed", unlisted, f"all {len(lost):,} {where}")
 
@@ -113,8 +111,8 @@ def reconciled(
 ) -> list[DrillFinding]:
     """Check that `raftpay reconcile` listed and restored every lost payment.
 
-    `listed` holds the ids that it printed. `transfers` is the ledger right afterwards, before the shop resends
-    anything.
+    `listed` has the ids that the command printed. `transfers` has the ledger's transfers right after the command,
+    before the shop resends anything.
     """
     names = {name_of(one) for one in transfers if one.id in listed or one.transaction_id in listed}
     missing = sorted({line.id for line in lost}.difference(map(name_of, transfers)))
@@ -127,9 +125,9 @@ def reconciled(
 def listed_outcomes(
     expected: Mapping[str, str], printed: Mapping[str, Any], exit_code: int
 ) -> list[DrillFinding]:  # Any: the command prints arbitrary JSON
-    """Check the output of a `reconcile --apply` that has to leave something to the operator.
+    """Check the JSON output of a `reconcile --apply` that must leave some lost requests for the operator to decide.
 
-    `expected` names the list that must have each id. Any other id must have been brought back.
+    `expected` maps request ids to the output list that must contain them. All other ids must be in "brought_back".
     """
     found = dict.fromkeys(printed["brought_back"], "brought_back")
     found |= {one["id"]: name for name in ("left", "omitted") for one in printed[name]}

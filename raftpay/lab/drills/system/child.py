@@ -7,6 +7,6 @@ import sys
 from raftpay.local.parent import die_with_parent
 
 if __name__ == "__main__":
-    # The call needs a descriptor to close, but no process waits for that here, so a copy of stdin will do.
+    # `die_with_parent` closes a descriptor to signal that it is done. Nobody listens here, so pass a copy of stdin.
     die_with_parent(int(sys.argv.pop(1)), os.dup(0))
     runpy.run_module("raftpay_cli", run_name="__main__")

@@ -1,5 +1,4 @@
-"""The disaster scenarios of `raftpay drill system`, each with the recovery that docs/runbook.md tells an operator to
-do.
+"""The disaster scenarios of `raftpay drill system`, each with the recovery that docs/runbook.md prescribes.
 
 Each scenario starts and ends with a primary site and a standby that follows it, so they can run in any order.
 """
@@ -21,7 +20,7 @@ from raftpay.lab.drills.system.rehearsal import Rehearsal, running_system
 from raftpay.lab.drills.system.shop import FLOAT, SUPPLIER
 from raftpay.lab.drills.system.sites import SITE_TIMEOUT_S
 
-# The shop makes this many payments between two events, enough for at least one order from each customer.
+# The shop makes a number of payments in this range between two drill steps, enough for one order from each customer.
 _STEP: Final = (22, 44)
 
 
@@ -68,7 +67,7 @@ def _lose_site(now: Rehearsal, rng: random.Random) -> None:
 def _old_site_returns(now: Rehearsal, rng: random.Random) -> None:
     _promote(now, rng)
     old = now.sites.other
-    # The old site cannot reach the backup target, so it does not know that it has been replaced.
+    # Restart the old site while it still cannot reach the backup target, so it does not know that it was replaced.
     old.start_nodes()
     now.sites.start_programs(old)
     now.check_new_token()
@@ -133,8 +132,7 @@ def _lose_quorum(now: Rehearsal, rng: random.Random) -> None:
 
 
 def _pay_in_vain(now: Rehearsal, rng: random.Random) -> None:
-    """Make payments that the disaster will lose. The receiver, and sometimes the export, already sees the first
-    ones."""
+    """Make payments that the disaster will lose. The webhook receiver, and sometimes the export, sees some first."""
     now.pay()
     if rng.random() < 0.5:
         now.export()
@@ -147,7 +145,7 @@ def _open(now: Rehearsal) -> None:
 
 
 def _replace_orphan(now: Rehearsal) -> None:
-    """Verify the recovered cluster, then rejoin the standby, which still follows the cluster that was replaced."""
+    """Verify the recovered cluster. Then make the standby follow it instead of the cluster that was lost."""
     now.pay()
     now.verify()
     now.notice(now.sites.other, "standby_orphaned")

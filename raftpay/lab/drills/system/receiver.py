@@ -1,5 +1,4 @@
-"""The system drill's webhook receiver, which keeps its own balances using only the rules in
-docs/develop/events.md#the-rule."""
+"""The system drill's webhook receiver, which tracks transfers by following docs/develop/events.md#the-rule."""
 
 import base64
 import hmac

@@ -49,14 +49,14 @@ _ROWS: Final = "SELECT id, debit_account, credit_account, moved, held FROM read_
 
 @dataclass(slots=True)
 class PaymentSystem:
-    """The drill's payment system, which lasts from one disaster to the next."""
+    """The sites, the webhook receiver and the records that all disasters of one system drill share."""
 
     sites: DrillSites
     receiver: WebhookReceiver
     drill_log: DrillLog
     # The shop's answered requests from earlier disasters.
     told: list[ShopRequest] = field(default_factory=list)
-    # The number of export targets that were started so far.
+    # The number of export folders used so far. After the ledger has lost exported rows, the export needs a new one.
     exports: int = 1
     tokens: tuple[str, str] = ("", "")
 
@@ -68,9 +68,9 @@ class PaymentSystem:
     def rehearsal(
         self, title: str, rng: random.Random, step: int, at: Sequence[DrillSite] = ()
     ) -> "Iterator[Rehearsal]":
-        """Start one disaster with a new shop, which uses the gateways of the sites in `at`, or of both by default.
+        """Yield the `Rehearsal` for one disaster, with a new shop that pays in the background.
 
-        `title` is put in front of each of the disaster's findings.
+        The shop uses the gateways of the sites in `at`, by default both. `title` is put in front of each finding.
         """
         gateways = [site.gateway_port for site in at or (self.sites.live, self.sites.other)]
         with Shop(f"{rng.getrandbits(32):08x}", LoadTarget(self.sites.addresses), gateways, *self.tokens) as shop:
@@ -101,7 +101,7 @@ def running_system(
 
 
 class Rehearsal:
-    """The steps and findings of one disaster. The shop makes `step` payments between two events."""
+    """Runs the steps of one disaster and collects its findings. Each call of `pay` makes about `step` payments."""
 
     def __init__(self, system: PaymentSystem, shop: Shop, step: int) -> None:
         self.system, self.sites, self.shop, self._step = system, system.sites, shop, step
@@ -111,15 +111,14 @@ class Rehearsal:
         self._has_lost = False
 
     def pay(self) -> None:
-        """Let the shop pay for a while, and wait for the last payment's webhook. Raises LocalClusterError on
-        timeout."""
+        """Let the shop pay, and wait for the last payment's webhook. Raises LocalClusterError on timeout."""
         self.shop.rush(self._step)
         if not self.system.receiver.wait_for(self.last_paid(), SITE_TIMEOUT_S):
             raise LocalClusterError(f"no webhook told of a payment within {SITE_TIMEOUT_S:g} s")
 
     @contextmanager
     def strike(self, kind: str, whom: str) -> Iterator[None]:
-        """Record the context's duration and longest outage in the report, as one fault of this kind."""
+        """Report the code in the context as one fault of this kind, with its duration and its longest outage."""
         began_at, first = time.monotonic(), max(0, len(self.shop.acks) - 1)
         yield
         silence, lasted = longest_gap(self.shop.acks[first:]), TimeSpan(began_at, time.monotonic())
@@ -129,7 +128,7 @@ class Rehearsal:
         return next((one.lines[0].id for one, _ in reversed(self.shop.told) if one.lines and one.path != ISO_PATH), "")
 
     def export(self) -> None:
-        """Run the periodic export. If its target holds rows that the ledger has lost, switch to a new target."""
+        """Run `raftpay export`. If the export folder has rows that the ledger has lost, start a new folder."""
         live, codes = self.sites.live, (0, 1) if self._has_lost else (0,)
         if live.run("export", "--to", self.system.export_target, codes=codes, is_step=False).returncode:
             self.system.exports += 1
@@ -138,7 +137,8 @@ class Rehearsal:
     # --- recovery steps after payments were lost
 
     def reconcile(self, disks: Iterable[Path], *options: str) -> list[str]:
-        """Restore the lost payments from the old disks, admit writes, and return the ids that were left out."""
+        """Restore the lost payments from the old disks, and let writes resume. Return the ids that reconcile
+        omitted."""
         omitted = self.bring_back(self._notice_loss(), disks, *options)
         # The shop resends every request, because any repeated request must get its original answer.
         self.sites.live.run("admit", "--yes")
@@ -155,8 +155,10 @@ class Rehearsal:
         return [one["id"] for one in listed["omitted"]]
 
     def send_again(self, complete_until_ns: int) -> None:
-        """Admit writes, and let the shop resend all that was answered after this time. This is for losses on no
-        disk."""
+        """Let writes resume, and make the shop resend each request that was answered after `complete_until_ns`.
+
+        This is the recovery for lost payments that no surviving disk has.
+        """
         lost = self._notice_loss()
         later = [write for write, at_ns in self.shop.told if at_ns > complete_until_ns and not write.is_refused]
         names = {line.id for write in later for line in write.lines}
@@ -201,8 +203,7 @@ class Rehearsal:
         self.findings.append(DrillFinding(f"status reports {condition}", is_found, found))
 
     def check_calm(self) -> None:
-        """Check that the conditions caused by the disaster have cleared. A busy machine may cause others, which are
-        ignored."""
+        """Check that the conditions passed to `notice` have cleared. Ignore others, which a busy machine may cause."""
 
         def left() -> list[str]:
             return sorted(self._noticed & {*_conditions(self.sites.live), *_conditions(self.sites.other)})
@@ -211,8 +212,7 @@ class Rehearsal:
         self.findings.append(finding("status reports none of that afterwards", wrong, "at both sites"))
 
     def check_new_token(self) -> None:
-        """Check that both gateways accept a new token, although the old cluster still runs and does not know
-        the token."""
+        """Check that both gateways accept a new token, even while an old cluster that lacks the token still runs."""
         token = self.sites.grant(f"auditor-{time.time_ns()}", "--role=reader")
         wrong = [site.name for site in (self.sites.live, self.sites.other) if not is_accepted(site.gateway_port, token)]
         self.findings.append(finding("a new token works beside the old cluster", wrong, "at both gateways"))
@@ -250,8 +250,7 @@ class Rehearsal:
         return [write for write, _ in self.shop.told]
 
     def _transfers(self) -> list[TransferRecord]:
-        """Return the live ledger's transfers in the shop's currency, which excludes the records of ISO 20022
-        messages."""
+        """Return the live ledger's transfers in the shop's currency. That omits its records of ISO 20022 messages."""
         return [one for one in self.sites.live.node_reader().walk() if one.currency == CURRENCY]
 
 
@@ -260,7 +259,7 @@ def _conditions(site: DrillSite) -> Collection[str]:
     if not done.stdout:
         raise LocalClusterError(f"`raftpay status` at {site.name} failed: {done.stderr.strip()}")
     status = json.loads(done.stdout)
-    # Being a test copy is not a health finding, so it has to be read from the nodes' status.
+    # `findings` does not mention a test copy, so read that from the nodes and add it as one more condition.
     is_copy = any(node["is_up"] and node["epoch"]["is_copy"] for node in status["nodes"])
     return [one["condition"] for one in status["findings"]] + ["test_copy"] * is_copy
 

@@ -1,13 +1,15 @@
-"""The system drill's application: a shop that pays over plain HTTP with a limited token, and follows each error's
-advice.
+"""The system drill's application: a shop that pays over plain HTTP with a limited token.
+
+The shop acts on each reply as follows. PDNG and RJCT are the ISO 20022 statuses for pending and rejected.
 
     no reply, `same_id`, PDNG    send the same request again, to any gateway
     `new_id`, RJCT               continue the order under new ids
     `restored`                   wait until an operator admits writes
     anything else                record a surprise, which fails the drill
 
-Each payment in an order spends what an earlier one brought, so a recovery that reorders them gets one refused. Two
-payments are refused but would succeed later, so a recovery that forgets a refusal gets one paid.
+Orders are built to expose a faulty recovery. Each payment spends money from an earlier one, so it is refused if the
+recovery reorders them. Two payments are refused at first but have funds later, so they go through if the recovery
+forgets their refusal.
 """
 
 import asyncio
@@ -50,11 +52,11 @@ def fetch(
 
 
 CURRENCY: Final = "EUR"
-# The name of the shop's token, which may only use accounts whose ids start with this name.
+# The name of the shop's token. That token can use only the accounts whose ids start with "shop:".
 SHOP: Final = "shop"
 # The name of the shop's second token, which may force transfers beyond an account's limit.
 DISPUTES: Final = "disputes"
-# An operator opens these three accounts, and gives them no overdraft limit.
+# An operator opens these three accounts, which may be overdrawn without limit.
 FLOAT: Final = "shop:float"
 FEES: Final = "shop:fees"
 SUPPLIER: Final = "supplier"
@@ -72,7 +74,7 @@ class ShopRequest:
     body: str
     # The transfers that the request creates. An ISO 20022 payment is listed under its end-to-end id.
     lines: tuple[SentPayment, ...] = ()
-    # Whether those transfers move money, which a hold or a void does not.
+    # Whether those transfers move money. This is false for a hold or a void.
     moves: bool = True
     # Whether the ledger must refuse the request, now and on every retry.
     is_refused: bool = False
@@ -83,8 +85,7 @@ class ShopRequest:
 
 
 def order(name: str, price: int) -> Iterator[ShopRequest]:
-    """Yield the requests of one order at `price` in minor units. The last request ends its hold, and may be
-    sent later."""
+    """Yield the requests of one order at `price` in minor units. The last one posts or voids the order's hold."""
     wallet, seller = f"{SHOP}:{name}:wallet", f"{SHOP}:{name}:seller"
 
     def line(part: str, debit: str, credit: str, amount: int = price) -> SentPayment:
@@ -109,7 +110,7 @@ def order(name: str, price: int) -> Iterator[ShopRequest]:
         f"transactions/{name}-sale/post", {}, *(leg._replace(id=f"{name}-sold/{at}") for at, leg in enumerate(legs))
     )
     yield _message(line("payout", seller, SUPPLIER))
-    # The seller's account is empty by now, so only a forced reversal gets the money back.
+    # Reverse the sale in a dispute. The seller's account is empty by now, so the reversal must be forced.
     dispute = f"transfers/{name}-sold%2F0/reverse"
     yield replace(_post(dispute, {"flags": ["forced", "take_rest"]}, line("chargeback", seller, wallet)), by=DISPUTES)
     yield _transfer(line("cover", FLOAT, seller, price + 1))
@@ -123,12 +124,16 @@ def order(name: str, price: int) -> Iterator[ShopRequest]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InterruptedHolds:
-    """The requests for holds that are changed at a primary which is cut off, and then ended at its standby."""
+    """The shop's requests for a failover that loses changes to open holds.
+
+    `before` places the holds. `lost` changes them at the primary while it is cut off. `after` posts or voids them at
+    the standby, which never saw those changes.
+    """
 
     before: list[ShopRequest]
     lost: list[ShopRequest]
     after: list[ShopRequest]
-    # These refunds return what the standby's captures took beyond what the lost requests would have allowed.
+    # The standby captures too much, because it missed a void and a reduction. These refunds return the excess.
     refunds: list[ShopRequest]
     # Maps the id of each lost request to the list in the output of `reconcile --apply --json` that must contain it.
     outcomes: dict[str, str]
@@ -136,8 +141,8 @@ class InterruptedHolds:
 
 def interrupted_holds() -> InterruptedHolds:
     guest, total, lowered, part = f"{SHOP}:guest", 30_000, 10_000, 7_000
-    # The car has its own payee, because reconcile replays a lost capture unasked only if no new payment links its
-    # accounts.
+    # The car's lost capture must be replayed without asking the operator. Reconcile does that only if no newer payment
+    # links the same accounts, so the car has its own payee.
     payees = {"flight": FEES, "hotel": FEES, "car": SUPPLIER, "deposit": FEES}
 
     def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> ShopRequest:
@@ -172,7 +177,7 @@ def interrupted_holds() -> InterruptedHolds:
 
 
 def _post(path: str, body: dict[str, object], *lines: SentPayment) -> ShopRequest:
-    """Build a POST request whose idempotency key is the id of its transfer, or of the transaction with these legs."""
+    """Build a POST request. Its idempotency key is the id of the transfer in `lines`, or of their transaction."""
     return ShopRequest(lines[0].id.partition("/")[0], "POST", f"/v1/{path}", json.dumps(body), lines)
 
 
@@ -194,7 +199,7 @@ def _message(line: SentPayment) -> ShopRequest:
 
 
 _CUSTOMERS: Final = 3
-# The shop pays slowly most of the time, because a drill mostly waits. It speeds up only around a disaster.
+# The shop normally pays at this low rate, because a drill spends most of its time waiting. `rush` speeds it up.
 _WRITES_PER_S: Final = 4
 _RUSH_PER_S: Final = 100
 _RETRY_AFTER_S: Final = 0.3
@@ -225,8 +230,8 @@ def classify_reply(status: int, body: str) -> GatewayAnswer:
 class Shop(BackgroundLoad):
     """Sends a stream of orders in the background. `finish` completes the open orders, so that no hold stays open.
 
-    `name` is the prefix of its ids and the seed of its prices. `gateways` holds the gateways' ports, and `forcing` is
-    the token for disputes.
+    `name` is the prefix of the shop's ids and the seed of its prices. `gateways` has the gateways' ports. `forcing` is
+    the token with which the shop forces reversals in disputes.
     """
 
     def __init__(self, name: str, place: LoadTarget, gateways: Sequence[int], token: str, forcing: str = "") -> None:
@@ -238,14 +243,16 @@ class Shop(BackgroundLoad):
         self.told: list[tuple[ShopRequest, int]] = []
         # Describes each final answer that was not the expected one.
         self.surprises: list[str] = []
-        # The number of customers who are waiting for `go_on`.
+        # The number of customers (concurrent tasks) who got the error `restored`, and now wait for `go_on`.
         self._waiting = 0
         self._is_admitted = self._sends_repeats = False
         self._may_go_on: Future[None] = Future()
 
     def rush(self, payments: int, *, at_most_s: float = math.inf) -> None:
-        """Make this many payments quickly, and return with more in flight. Raises LocalClusterError if none is
-        answered."""
+        """Pay at a high rate until this many payments are answered, and return while more are still in flight.
+
+        Raises LocalClusterError if no payment is answered.
+        """
         self._schedule.set_rate(_RUSH_PER_S)
         self.wait_for_more(payments, at_most_s=at_most_s)
         self._schedule.set_rate(_WRITES_PER_S)
@@ -267,8 +274,7 @@ class Shop(BackgroundLoad):
         self._may_go_on.set_result(None)
 
     def send(self, writes: Sequence[ShopRequest]) -> None:
-        """Send these requests in order. Raises LocalClusterError if one gets no answer, or if writes are not
-        admitted."""
+        """Send these requests in order. Raises LocalClusterError on no answer, or on the error `restored`."""
         for write in writes:
             began_at = time.monotonic()
             answer = self._send_until_answered(write)
@@ -290,7 +296,7 @@ class Shop(BackgroundLoad):
         return answer
 
     async def _pay(self, client: AsyncClient) -> None:
-        # Each hold is ended only with the customer's next order, so some holds are open whenever a disaster strikes.
+        # `due` delays each hold's end until the customer's next order, so that every disaster finds open holds.
         due: list[ShopRequest] = []
         while due or not self._schedule.is_over():
             new = [] if self._schedule.is_over() else list(next(self._orders))

@@ -1,8 +1,8 @@
 """Runs the system drill's two sites on one machine, each with three nodes, a gateway and a relay.
 
-Every process and every operator's command is the real `raftpay` command line. Each site reaches the shared, encrypted
-backup through its own symlink, which a disaster can remove like a network mount. With a bucket, each site has
-its own proxy instead.
+All processes and operator's commands use the real `raftpay` command line. The sites share one encrypted backup. Each
+reaches it through its own symlink, so removing the symlink cuts that site off, like a lost network mount. If the backup
+is in an S3 bucket, each site has its own TCP proxy instead.
 """
 
 import itertools
@@ -50,7 +50,7 @@ class AutomationTimes:
     silence_s: float
     lease_s: float
     replace_after_s: float
-    # A system with a synchronous backup has no spare.
+    # Whether the backup is synchronous. If so, the system has no spare node.
     is_synchronous: bool = False
 
     def __str__(self) -> str:
@@ -85,8 +85,7 @@ def _spawn(words: Sequence[object], folder: Path, output: int, environment: Mapp
 
 
 class DrillSite:
-    """One site of the drill, with a cluster, a gateway and a relay. Its ports stay the same when its cluster is
-    replaced."""
+    """One site of the drill, with a cluster, a gateway and a relay. A replacement cluster reuses the same ports."""
 
     def __init__(self, root: Path, name: str, ports: Sequence[int], bucket: str = "") -> None:
         self.root, self.name = root, name
@@ -105,7 +104,8 @@ class DrillSite:
     def run(self, command: str, *options: object, codes: Collection[int] = (0,), is_step: bool = True) -> Done:
         """Run a `raftpay` command in this site's folder. Raises LocalClusterError if its exit code is not in `codes`.
 
-        `is_step` counts the command as a step of the recovery. Pass False for status queries and scheduled jobs.
+        With `is_step`, the command is added to `commands`, which counts the operator's effort for a recovery. Pass
+        False for status queries and scheduled jobs.
         """
         words = [*command.split(), *map(str, options)]
         self.commands += [command] * is_step
@@ -128,10 +128,9 @@ class DrillSite:
         return Done(words, process.returncode, out, err)
 
     def init(self, *options: object, settings: str = "", keys: str = "") -> None:
-        """Create the configuration of this site's next cluster with `raftpay init`, using the site's ports and backup
-        path.
+        """Configure a new cluster for this site with `raftpay init`, using the site's ports and backup path.
 
-        The drill's first cluster also gets the extra sections in `settings`, and the extra [cluster] lines in `keys`.
+        Only the drill's first cluster passes `settings` (extra TOML sections) and `keys` (extra lines for [cluster]).
         """
         self.cluster.kill_all()
         self.mount()
@@ -202,7 +201,7 @@ class DrillSite:
         return [disk.rename(aside / disk.name) for disk in self.disks()]
 
     def start(self, command: str, *options: object) -> None:
-        """Start this site's gateway or relay, unless it has been started already and not killed since."""
+        """Start this site's gateway or relay. Do nothing if it was started before and has not been killed."""
         if command not in self.programs:
             with open(self.root / f"{self.name}-{command}.log", "ab") as log:
                 self.programs[command] = _spawn([command, *options], self.root, log.fileno(), {})
@@ -259,10 +258,10 @@ class DrillSites:
         accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
         first.run("account load", accounts)
         token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
-        # In the automatic-recovery drills the relay sees only the shop's accounts, so bulk payments send no webhooks.
+        # The automatic-recovery drills also make bulk payments. Limit the relay to the shop, so they send no webhooks.
         self.grant("relay", "--role=reader", "--with=relay", *([f"--accounts={SHOP}:"] if times else []))
         self.start_programs(first)
-        # A new webhook endpoint starts at the end of the ledger, so no payment may be made before the relay is sending.
+        # Wait for the relay before any payment, because a new webhook endpoint skips all earlier events.
         self.wait_sending()
         self.clone(self.other)
         self.start_programs(self.other)
@@ -273,7 +272,7 @@ class DrillSites:
         return token
 
     def arm(self, times: AutomationTimes) -> None:
-        """Arm the standby, and count the operator's commands from then on."""
+        """Arm the standby to promote itself, and reset the record of the operator's commands."""
         if times.is_synchronous and not wait_until(lambda: self.other.leader().is_synchronous):
             raise LocalClusterError(f"the standby does not know of a synchronous backup: see the logs in {self.root}")
         self.other.run("standby arm", f"--silence={times.silence_s}", *([] if times.is_synchronous else ["--admit"]))
@@ -304,8 +303,10 @@ class DrillSites:
         self.live, self.other = self.other, self.live
 
     def clone(self, site: DrillSite, *options: str) -> None:
-        """Start a cluster at `site` from the backup, with the live site's CAs and settings. `options` go to
-        `restore`."""
+        """Restore the backup into a new cluster at `site`, passing `options` to `raftpay restore`.
+
+        The new cluster gets the live site's CAs and settings.
+        """
         self.live.wait_backed_up()
         first = self.live.cluster
         site.init("--standby-of", first.config_path, "--identity", first.directory / IDENTITY_NAME)

@@ -1,8 +1,8 @@
-"""Implements `raftpay drill system --unattended --synchronous`, in which a site is lost and no payment is.
+"""Implements `raftpay drill system --unattended --synchronous`, which checks that losing a site loses no payment.
 
 The shop keeps paying through the gateways of both sites. First the live site is killed. Once it has rejoined as the
-standby, the other site is cut off from the backup target and keeps running. Nobody types a command until payments and
-webhooks are back, and nobody ever reconciles or admits writes.
+standby, the other site is cut off from the backup target and keeps running. Both failovers must finish without any
+operator's command, and neither may need `raftpay reconcile` or `raftpay admit` afterwards.
 """
 
 import random
@@ -19,10 +19,10 @@ from raftpay.lab.drills.verification import DrillFinding, finding
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
 
 TIMES: Final = AutomationTimes(silence_s=SYNCHRONOUS_SILENCE_S_MIN, lease_s=3, replace_after_s=0, is_synchronous=True)
-# Payments must resume within this time after the standby's silence period and the lease have run out.
+# Once the standby has waited out `silence_s` and `lease_s`, payments must resume within this further time.
 _RESUMED_S_MAX: Final = 11.0
 _STEP: Final = 22
-# The shop has paid for this long when the site is lost, so that payments are on their way at that moment.
+# The shop pays at a high rate for this long right before the site is lost, so that the loss hits payments in flight.
 _PAYING_S: Final = 1.0
 
 
@@ -35,7 +35,7 @@ def drill_synchronous(
     *,
     target: str = "",
 ) -> None:
-    """Run the drill. `target` is the URL of an empty prefix in a bucket, or "" for a folder."""
+    """Run the drill. `target` is the S3 URL of an empty location for the backup, or "" to back up to a folder."""
     rng = random.Random(seed)
     with running_system(folder, drill_log, times, target) as system:
         say("1. The live site is killed")
@@ -51,7 +51,7 @@ def drill_synchronous(
 def _fail_over(
     system: PaymentSystem, title: str, strike: Callable[[DrillSite], None], times: AutomationTimes, rng: random.Random
 ) -> bool:
-    """Strike the live site while the shop pays, and check the failover. Return whether all findings are good."""
+    """Apply `strike` to the live site while the shop pays, and return whether the failover passes all checks."""
     sites = system.sites
     old, new = sites.live, sites.other
     with system.rehearsal(title, rng, _STEP) as now:
