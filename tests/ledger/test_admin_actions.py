@@ -24,6 +24,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Request
+from raftpay.reconcile.planner import events_since
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 SHOP = Access("shop", "payer", b"hash")
@@ -145,3 +146,11 @@ def test_another_ledger_can_be_imported_after_an_audit_event() -> None:
     assert [event.id for event in events] == [f"act {now + 10 * step}" for step in (0, 2, 3, 5)]
     found = ledger.query_transfers(TransferQuery(time_from=20, time_to=21)).items
     assert [one.id for one in found if one.currency == "EUR"] == ["t1", "t2"]
+
+
+@pytest.mark.parametrize(("version", "time"), [(5, 0), (6, 1234)])
+def test_the_audit_accounts_of_an_empty_ledger_are_opened_at_the_first_action_since_version_6(version, time):
+    ledger = Ledger()
+    ledger.apply(Command(1234, [AuditEvent("root", "open epoch 1")]), version=version)
+
+    assert [event.time for event in events_since(ledger, 0) if event.kind == "account.opened"] == [time, time]

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.audit import AuditRecord
+from raftpay.ledger.audit import AuditRecord, try_stored_subject
 from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, TransferColumns
 from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
@@ -180,7 +180,7 @@ class ChangeFeed:
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
                 chains = yield from self._chains(page, count if prefix or since else min(count, capacity), prefix)
             elif chains is None or self._is_account_next(page.at, chains):
-                yield from page.add_accounts()
+                yield from page.add_accounts((yield from self._first_action_time(page.at)))
             else:
                 stop = min(self._next_account_row(page.at), (end or self.extent).row)
                 stop = min(stop, page.reach(chains, capacity, since)) if stop > page.at.row + 1 else stop
@@ -191,6 +191,19 @@ class ChangeFeed:
             elif since:
                 page.items.clear()
         return since
+
+    def _first_action_time(self, at: LedgerPosition) -> Slices[int]:
+        """Return the time of the ledger's first admin action if the next account was opened by it, and else 0.
+
+        The audit log's accounts are stored with the time 0 in an empty ledger, so that older accounts can be imported.
+        Before command version 6 their events showed that time too, and published events must not change.
+        """
+        accounts = self._tables.accounts
+        if accounts.created_at[at.account] or accounts.ids[0] != AUDIT_ACCOUNT:
+            return 0
+        (first,) = yield from self._history.balanced_rows(self.start.row, self.start.row + 1)
+        row = first.ledger_row
+        return 0 if try_stored_subject(row.metadata) is None else AuditRecord.of(row.id, row.reference).time
 
     def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
         """Read about `count` rows from the page's position, or more if the first linked chain is longer."""
@@ -290,14 +303,14 @@ class _Page:
     def _sequence(self) -> int:
         return self.at.row - self._first_row + self.at.account
 
-    def add_accounts(self) -> Slices[None]:
+    def add_accounts(self, first_action_time: int) -> Slices[None]:
         """Add the opening of the next account, and of the accounts that are linked to it."""
         accounts, is_linked = self._accounts, True
         while is_linked:
             account = self.at.account
             self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
             if is_shown(accounts.ids[account], self._prefix):
-                self.items.append(self._opening(account, is_linked=is_linked))
+                self.items.append(self._opening(account, first_action_time, is_linked=is_linked))
                 self.size += len(accounts.first_metadata[account])
             if not self.at.account % EVENTS_PER_SLICE:
                 yield
@@ -393,7 +406,7 @@ class _Page:
         if self.items and self.items[-1].is_linked:
             self.items[-1] = replace(self.items[-1], is_linked=False)
 
-    def _opening(self, account: int, *, is_linked: bool) -> Change:
+    def _opening(self, account: int, first_action_time: int, *, is_linked: bool) -> Change:
         now = self._accounts.record(account)
         record: AccountRecord = replace(
             now,
@@ -409,7 +422,7 @@ class _Page:
             self._sequence,
             self.cursor,
             "account.opened",
-            now.created_at,
+            now.created_at or first_action_time,
             now.by,
             balances={now.id: BalanceRecord(now.created_at, 0, 0, 0, 0)},
             is_linked=is_linked,
