@@ -180,10 +180,11 @@ class Elections:
         self._state.forget_leader()
         self._reads.abandon(None)
         self._restart_timer()
-        if self._membership.is_majority(()):
-            self._unless_full(self._state.lead_alone)  # The only voter has nobody to ask.
+        # A node leads unasked only if it is the only member. Any other member could know of a newer ledger.
+        if not self._membership.others and self._membership.is_majority(()):
+            self._unless_full(self._state.lead_alone)
             if self._state.role == LEADER:
-                self._events.note("elected", f"is elected in term {self._state.term} as the only voter")
+                self._events.note("elected", f"is elected in term {self._state.term} as the only member")
             return []
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
