@@ -49,6 +49,7 @@ STOP_TIMEOUT_S: Final = 15.0
 READY_TIMEOUT_S: Final = 30.0
 # Wait this long for the directory's lock, because the nodes of a killed supervisor need a moment to die.
 LOCK_TIMEOUT_S: Final = 1.5
+_ELECTION_S_MAX: Final = 3.0
 _POLL_S: Final = 0.02
 _GUARD_TIMEOUT_S: Final = 10.0
 # How long `cut` lets replies through before it blocks a link in both directions. It is longer than a follower takes to
@@ -328,19 +329,33 @@ class LocalCluster:
         """Remove the slowness that `slow` has injected into a node."""
         self.slow(name, HEALTHY)
 
+    def _other_copies(self, name: str, needed: int) -> list[str]:
+        """Return the other voters that follow one leader, on the same ledger as `name`. Wait for an election.
+
+        A node without a leader does not count, because it may have been cut off and replaced as a voter.
+        """
+        deadline = time.monotonic() + _ELECTION_S_MAX
+        while True:
+            own, statuses = self.probe(name), [self.probe(other) for other in self.names if other != name]
+            voters = [one for one in statuses if one and one.is_voter]
+            voters = [one for one in voters if own is None or own.founding_id in (0, one.founding_id)]
+            by_leader = [[one.name for one in voters if one.leader == leader] for leader in self.names]
+            if len(found := max(by_leader, key=len)) >= needed or len(voters) < needed or time.monotonic() > deadline:
+                return found
+            time.sleep(_POLL_S)
+
     def wipe(self, name: str, *, force: bool = False) -> None:
         """Kill a node if it runs, and delete its data, as if its disk were lost. `start_node` then starts it empty.
 
-        Raises LocalClusterError unless a majority of the voters runs without this node, because the ledger could be
+        Raises LocalClusterError unless a majority of the voters works without this node, because the ledger could be
         lost otherwise. `force` skips that check.
         """
         data = self.config.node(name).data
         needed = (len(self.names) - len(self.config.spares)) // 2 + 1
-        others = [other for other in self.names if other != name and (found := self.probe(other)) and found.is_voter]
-        if len(others) < needed and not force:
+        if not force and len(others := self._other_copies(name, needed)) < needed:
             raise LocalClusterError(
-                f"{name} was not wiped, because the ledger could be lost: {needed} other voters must be running, found "
-                f"{', '.join(others) or 'none'}. Start the others and let them catch up, or force it (--force)"
+                f"{name} was not wiped, because the ledger could be lost: {needed} other voters must have a leader, "
+                f"found {', '.join(others) or 'none'}. Start the others and let them catch up, or force it (--force)"
             )
         if self.pid(name) is not None:
             self.kill(name)

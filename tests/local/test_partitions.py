@@ -97,6 +97,17 @@ def test_a_wiped_node_fetches_everything_and_the_last_copies_are_kept(cluster: L
     assert cluster.wait_answer("n1").transfers == 1
 
 
+@pytest.mark.long
+def test_a_voter_that_is_cut_off_does_not_count_as_a_copy(cluster: LocalCluster) -> None:
+    leader = cluster.wait_leader()
+    cut, victim = (name for name in cluster.names if name != leader)
+    cluster.cut(cut)
+    cluster.wait(lambda: cluster.wait_answer(cut).leader is None or None, 20, "it still follows")
+
+    with pytest.raises(LocalClusterError, match=f"{victim} was not wiped"):
+        cluster.wipe(victim)
+
+
 def test_both_ends_of_a_cut_link_block_it() -> None:
     cuts = cut_links(["n1"], ["n2"], "out")
 
