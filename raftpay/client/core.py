@@ -164,6 +164,10 @@ def arguments_from_env(options: dict[str, Any]) -> dict[str, Any]:
     """Return `options` plus the addresses and certificate from the cluster file that the `raftpay` command uses."""
     from raftpay.config import load  # noqa: PLC0415 - most programs need no TOML reader
 
+    for name in ("token", "certificate"):
+        # An unset variable must not make the program fall back to the operator's certificate, which has every role.
+        if options.get(name) == "":
+            raise ConfigError(f"{name}: found an empty string, expected a credential. Leave it out to use the default")
     config = load(path_in_variable("RAFTPAY_CONFIG") or default_config_path("set RAFTPAY_CONFIG to a cluster file"))
     given = options.get("certificate") or path_in_variable("RAFTPAY_CERTIFICATE")
     certificate = given or check_default_certificate(config.certificate)

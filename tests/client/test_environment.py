@@ -60,3 +60,9 @@ def test_seconds_and_milliseconds_get_a_warning(raftpay_memory, time):
 def test_the_flag_of_an_account_in_a_transfer_gets_a_warning(raftpay_memory):
     with pytest.warns(UserWarning, match="use TransferFlag"):
         raftpay_memory.create_transfer(Transfer("t", "a", "b", 1, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS))
+
+
+@pytest.mark.parametrize("name", ["token", "certificate"])
+def test_an_empty_credential_does_not_fall_back_to_the_operators(name):
+    with pytest.raises(ConfigError, match=f"{name}: found an empty string"):
+        arguments_from_env({name: ""})
