@@ -51,12 +51,13 @@ DUPLICATE_REASONS = ("DUPL", "AM05", "DU01", "DU02", "DU03", "DU04", "DU05")
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS payout (id PRIMARY KEY, account, cents, name, iban, state DEFAULT 'new', file);
 CREATE TABLE IF NOT EXISTS file (id PRIMARY KEY, xml, state DEFAULT 'sealed');
-CREATE TABLE IF NOT EXISTS booking (id UNIQUE, request);
+CREATE TABLE IF NOT EXISTS booking (id UNIQUE, request, time);
 CREATE TABLE IF NOT EXISTS message (id PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS statement (number PRIMARY KEY, closing);
 CREATE TABLE IF NOT EXISTS unmatched (line PRIMARY KEY, cents);
 CREATE INDEX IF NOT EXISTS payout_state ON payout (state);
 CREATE INDEX IF NOT EXISTS payout_file ON payout (file);
+CREATE INDEX IF NOT EXISTS booking_time ON booking (time);
 CREATE INDEX IF NOT EXISTS file_state ON file (state);
 """
 
@@ -109,12 +110,17 @@ class Payouts:
         if is_known.fetchone():
             return True
         if outcome:
-            self.db.execute("INSERT OR IGNORE INTO booking VALUES (?, ?)", [transfer.id, to_json(transfer)])
+            # A transfer that is repeated after a crash is older in the ledger than the rows stored since.
+            (made,) = self.client.lookup_transfers([transfer.id])
+            if made is None:
+                raise NeedsAPerson(f"the ledger has just lost {transfer.id}: follow its guide")
+            row = [transfer.id, to_json(transfer), made.timestamp]
+            self.db.execute("INSERT OR IGNORE INTO booking VALUES (?, ?, ?)", row)
         return outcome.is_ok
 
     def check_ledger(self) -> None:
         """Raise unless this is the real ledger, with all our bookings. A ledger loses only its end."""
-        last = self.db.execute("SELECT id FROM booking ORDER BY rowid DESC LIMIT 1").fetchone()
+        last = self.db.execute("SELECT id FROM booking ORDER BY time DESC LIMIT 1").fetchone()
         if self.client.changes_page("end").is_copy:
             raise NeedsAPerson("this ledger is a test copy, so no file may leave")
         if last and self.client.lookup_transfers([last["id"]]) == [None]:
@@ -122,7 +128,7 @@ class Payouts:
 
     def rebook_lost(self) -> None:
         """Book again what the ledger has lost. No limit may decline it, because the money has left the bank."""
-        for booking in self.db.execute("SELECT * FROM booking ORDER BY rowid").fetchall():
+        for booking in self.db.execute("SELECT * FROM booking ORDER BY time").fetchall():
             transfer = from_json(booking["request"])
             if isinstance(transfer, Transfer) and self.client.lookup_transfers([transfer.id]) == [None]:
                 self.client.create_transfer(replace(transfer, flags=TransferFlag.FORCED)).raise_for_refusal()

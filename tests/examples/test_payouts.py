@@ -251,3 +251,15 @@ def test_the_program_prints_its_report(bank, raftpay_gateway, tmp_path):
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120)
 
     assert (done.stdout.splitlines(), done.stderr) == (REPORT, "")
+
+
+def test_a_booking_that_is_repeated_after_a_crash_does_not_hide_a_later_lost_one(payouts, bank, tmp_path):
+    early, late = (Transfer(id_, "payee:ann", example.CAPITAL, 1) for id_ in ("early", "late"))
+    assert payouts.client.create_transfer(early)
+    assert payouts.book(late)
+    assert payouts.book(early)
+
+    with InMemoryClient() as standby, started(standby, tmp_path / "db", bank) as after:
+        assert standby.create_transfer(early)
+        with pytest.raises(example.NeedsAPerson, match="the ledger has lost late"):
+            after.check_ledger()
