@@ -25,7 +25,7 @@ NODES_MIN: Final = 3
 NODES_MAX: Final = 7
 # A generous bound on the bytes that a log entry adds to a request: its version, its time and array headers.
 COMMAND_OVERHEAD_BYTES_MAX: Final = 1 * KIB
-# A log entry with a request of the maximum size still has this much room for others, about a few hundred payments.
+# The room that a log entry has beside a request of the maximum size: enough for a few hundred payments.
 SMALL_REQUESTS_BYTES_MAX: Final = 64 * KIB
 
 _NAME: Final = re.compile(r"[a-z0-9-]{1,32}")
@@ -118,7 +118,7 @@ class BackupConfig:
     lease_s: float | None = dataclasses.field(default=None, metadata={"low": 2.0, "high": 3600.0})
     # The interval in seconds at which new log entries are uploaded to the backup.
     interval_s: float = dataclasses.field(default=0.5, metadata={"low": 0.02, "high": 2.0})
-    # If true, no entry is acknowledged or shown before it is in the target. This needs a lease.
+    # If true, no log entry is acknowledged or shown to readers before it is backed up. This needs `lease_s`.
     synchronous: bool = False
 
 
@@ -390,7 +390,8 @@ class _Reader:
         self.check_keys(name, table, fields)
         return kind(**{key: self.number(name, fields[key], value) for key, value in table.items()})
 
-    def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:  # Returns an int or a float.
+    # Return a numeric setting's value, after checking its type and range. It is an int or a float, hence Any.
+    def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:
         whole = isinstance(field.default, int)
         low, high = field.metadata["low"], field.metadata["high"]
         # `bool` needs its own test because it is a subclass of `int`. NaN is refused by the range comparison.

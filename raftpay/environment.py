@@ -29,7 +29,7 @@ def default_config_path(advice: str) -> Path:
 
 
 def check_default_certificate(default: Path | None) -> Path | None:
-    """Return the cluster file's own certificate, unless an empty variable shows that another one was meant."""
+    """Return `default`, the cluster file's certificate. Raises ConfigError if $RAFTPAY_CERTIFICATE is set but empty."""
     if default is not None and os.environ.get("RAFTPAY_CERTIFICATE") == "":
         raise ConfigError(f"RAFTPAY_CERTIFICATE is empty. Set it, or unset it to act as {default.name}")
     return default

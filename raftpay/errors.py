@@ -173,7 +173,8 @@ class Refused(RaftpayError):
     position: its place in the list that was sent, or 0.
     """
 
-    def __init__(self, message: str, outcome: Any = None, position: int = 0) -> None:  # Any: Outcome is a layer above.
+    # `outcome` is an Outcome. It is typed Any because this module must not import the client.
+    def __init__(self, message: str, outcome: Any = None, position: int = 0) -> None:
         super().__init__(message)
         self.outcome, self.position = outcome, position
 

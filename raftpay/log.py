@@ -119,7 +119,7 @@ class BackgroundHandler(logging.Handler):
                     self._reported += lost
 
     def _try_write(self, line: bytes) -> bool:
-        """Write a line, and return whether that worked. sys.stderr is avoided: a blocked write would keep its lock."""
+        """Write a line and return whether that worked. Bypass sys.stderr: a blocked write would hold its lock."""
         rest = b"\n" + line if self._is_mid_line else line
         while rest:
             try:

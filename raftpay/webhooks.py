@@ -24,7 +24,7 @@ SECRET_RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'  # noqa: S105 -
 _SECRET_BYTES_MIN: Final = 24
 TOLERANCE_S: Final = 300.0
 
-_Json = dict[str, Any]  # Any: decoded JSON.
+_Json = dict[str, Any]  # A decoded JSON object, whose values can be of any type.
 
 
 class WebhookEvent(Change, frozen=True, omit_defaults=True, gc=False):
@@ -137,7 +137,7 @@ def _bytes_of(header: str) -> bytes:
 
 
 def _event_of(view: _Json) -> WebhookEvent:
-    """Undo what app/views.py does to an event. Fields and flags of later releases are left out."""
+    """Convert an event's JSON form (app/views.py) to a WebhookEvent, dropping fields and flags of later releases."""
     event = _with_balances(view, _nanoseconds(view["time"]))
     event["time"] = _nanoseconds(view["time"])
     if account := view.get("account"):

@@ -121,7 +121,7 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
 
 
 def _bootstrap_id_of(replica: Replica) -> int:
-    """Return the id of the replica's cluster. For older releases it is derived from the initial members, or is 0."""
+    """Return the id of the replica's cluster. If none is stored, derive it from the initial members, or return 0."""
     stored = replica.hard_state
     return stored.bootstrap_id or (bootstrap_id(stored.bootstrap_config) if stored.bootstrap_config else 0)
 
@@ -135,11 +135,11 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
     if leader is not None and leader.founding_id == _bootstrap_id_of(replica):
         released_index = leader.applied_index
         shared = min(leader.commit_index, journal.last_index)
-        # An entry of the leader's term proves that our log equals the leader's up to there (Raft paper 5.3).
+        # Trust the leader's commit index if our entry has its term: both logs are then equal up to there (Raft 5.3).
         if shared > index and journal.term_at(shared) == leader.term:
             index = shared
     for entry in entries_between(journal, start + 1, index):
-        # With a synchronous backup, a committed entry may still be lost until some node has applied it.
+        # With a synchronous backup, stop at entries that no node is known to have applied: they may still be lost.
         if entry.index > released_index and replica.machine.synchronous_term:
             return entry.index - 1
         apply_entry(entry, replica.machine)
@@ -200,7 +200,7 @@ class ExportStep(Struct, frozen=True, kw_only=True):
     It is stored as JSON in `_steps/` before those files are written, and in `_done/` afterwards.
     """
 
-    # The format version of the exported tables. All steps of an export have the same.
+    # The format version of the exported tables, which is the same throughout one export.
     version: int = FORMAT_VERSION
     number: int
     # These three fields identify the source ledger. `first_founding` is the id of the cluster on which it began.
@@ -367,7 +367,7 @@ class _Run:
         )
 
     def finish(self, step: ExportStep) -> None:
-        """Write those Parquet files for the rows in `step` that do not exist yet, and then record it in `_done/`."""
+        """Write the missing Parquet files for the rows in `step`, and then record the step as finished in `_done/`."""
         source, store, exported = self._source, self._store, self.exported
         if not store.has(_name(_DONE, step.number)):
             segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)

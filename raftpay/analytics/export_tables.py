@@ -31,7 +31,6 @@ from raftpay.ledger.system_rows import NoteDetails
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-# This is DuckDB's memory limit. One segment needs only a small part of it.
 _MEMORY_MAX: Final = "2GB"
 _DAY_NS: Final = 86_400 * 10**9
 _TIME: Final = "make_timestamp(timestamp // 1000)::TIMESTAMPTZ AS time, timestamp"
@@ -40,7 +39,7 @@ _HELD: Final = (
     "CASE WHEN kind = 'pending' THEN amount WHEN kind IN ('post', 'void', 'expiry') THEN -target_amount ELSE 0 END"
 )
 _ROWS: Final = "row >= {rows.start} AND row < {rows.stop}"
-# The SQL for each exported table, in writing order. A row is thus written after the accounts or legs that it refers to.
+# The SQL for each exported table. Tables are written in this order, so accounts and legs precede rows that name them.
 _QUERIES: Final = {
     "accounts": (
         "SELECT row AS number, id, currency, code::INTEGER AS code, reference, flags::INTEGER AS flags, "
@@ -102,7 +101,7 @@ def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
     transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
     times = transfers.numbers["timestamp"].copy()
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
-        # For a change to an account, the real time is not the row's timestamp but is in the JSON in its reference.
+        # The row of an account change has the previous row's timestamp. Its real time is in the JSON in `reference`.
         details = msgspec.json.decode(transfers.texts["reference"][place] or "{}", type=NoteDetails)
         times[place] = max(times[place], details.time)
     return _end(transfers, times, time), _end(accounts, accounts.numbers["created_at"], time)

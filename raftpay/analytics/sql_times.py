@@ -104,7 +104,7 @@ def _cast_zoned(tree: Node, cast: Node) -> None:
         typed = {id(one) for part in _nodes(node) if part.get("class") == "CAST" for one in _nodes(part)}
         columns = (one for one in _nodes(node) if one.get("class") == "COLUMN_REF" and not _is_now(one))
         if node.get("function_name") == "timezone" and any(id(one) not in typed for one in columns):
-            # Give up: a cast elsewhere could change this column's type, and so reverse what AT TIME ZONE does.
+            # Leave the query unchanged: a cast could change this column's type, and so reverse what AT TIME ZONE does.
             return
     inner = {id(one) for node in zoned for one in _nodes(list(node.values()))}
     for node in (node for node in zoned if id(node) not in inner):

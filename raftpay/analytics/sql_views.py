@@ -144,7 +144,7 @@ def _audit_subjects() -> str:
 
 def _later(name: str, default: int | str) -> str:
     if name == "metadata":
-        # The metadata column of an audit row holds its subject, which is no metadata of the transfer.
+        # Hide the metadata of audit rows, which use that column to describe the admin action.
         return _json(f"CASE WHEN d.id != '{AUDIT_ACCOUNT}' THEN t.metadata END")
     return f"coalesce(t.{name}, {default!r})"
 

@@ -18,7 +18,7 @@ from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Trans
 Event = Account | Transfer | Transaction | TransactionSettlement
 Some = TypeVar("Some", bound=Event)
 
-# One batch has up to this many events, and gets its own timeout. Only a longer linked chain makes a larger batch.
+# The most events in a batch, unless one linked chain is longer. Each batch gets its own timeout.
 BATCH_EVENTS: Final = 500
 _LINKED: Final = int(TransferFlag.LINKED)
 
@@ -110,7 +110,7 @@ def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:
 
 
 def batches(events: Iterable[Some]) -> list[list[Some]]:
-    """Split events into batches of one type, each either all imported or not at all.
+    """Split events into batches that mix neither event types nor imported with ordinary events.
 
     Raises ConfigError if a linked chain mixes types or is too long.
     """

@@ -109,7 +109,7 @@ def _read(text: str, name: str) -> TimeRange:
 
 
 def in_range(time: int) -> int:
-    """Clamp a time to the range that the ledger supports. No row lies outside it, so queries are unaffected."""
+    """Clamp a time to the range that the ledger supports. No record lies outside that range, so no result changes."""
     return min(max(0, time), TIME_MAX)
 
 

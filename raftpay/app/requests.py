@@ -49,7 +49,7 @@ def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
 def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
     """Build a Transfer. `kind` is a flag implied by the command or route, such as POST_PENDING.
 
-    If the amount is missing, the ledger uses the whole amount of the transfer's target.
+    Without an amount, the ledger uses the whole amount of the hold or payment that this transfer refers to.
     """
     # Each field is read explicitly, because a loop over the fields would slow the gateway's batches by a tenth.
     get = fields.get

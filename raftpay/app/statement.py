@@ -124,8 +124,7 @@ class StatementState:
     def difference(self) -> tuple[int, int]:
         """Return the opening balance plus the lines read so far, minus the closing balance, as (debits, credits).
 
-        After the last page this is (0, 0), unless the ledger is wrong or transfers were imported into the period
-        meanwhile.
+        After the last page this is (0, 0), unless the ledger is wrong or an import has added to the period meanwhile.
         """
         debits = self.opening.debits_posted + self.debits - self.closing.debits_posted
         credits_ = self.opening.credits_posted + self.credits - self.closing.credits_posted

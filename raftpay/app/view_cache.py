@@ -58,7 +58,7 @@ def _currencies(records: Sequence[AnyRecord]) -> set[str]:
     return found
 
 
-# The cache of encoded events has two generations of up to this many bytes. A full new one replaces the old one.
+# The cache has two generations of up to this many bytes each. When the newer is full, the older is dropped.
 KEPT_BYTES_MAX: Final = 4 * 1024 * 1024
 _encode: Final = msgspec.json.Encoder().encode
 

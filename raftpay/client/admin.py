@@ -159,7 +159,7 @@ class AdminMethods(ClientCore):
         await self._ask(Operations.end_synchronous_backup, Request(), deadline_s=deadline_s)
 
     async def losses(self, **how: Unpack[How]) -> list[LossInfo]:
-        """Return the recoveries that may have lost payments of this ledger, open or closed, oldest first."""
+        """Return this ledger's losses (recoveries that may have lost payments), open or closed, oldest first."""
         return await self._ask(Operations.losses, ReadRequest(), **how)
 
     async def close_loss(self, bootstrap_id: int, *, deadline_s: float | None = None) -> None:
@@ -171,7 +171,7 @@ class AdminMethods(ClientCore):
         await self._record_loss(Operations.waive_loss, rows.WaivedLoss(bootstrap_id, reason), deadline_s)
 
     async def skip_lost(self, bootstrap_id: int, ids: Sequence[str], *, deadline_s: float | None = None) -> None:
-        """Record up to 14 ids of a loss that `raftpay reconcile --apply` is to leave out from now on."""
+        """Make `raftpay reconcile --apply` skip up to 14 `ids` from now on. `bootstrap_id` names their data loss."""
         await self._record_loss(Operations.skip_lost, rows.SkippedIds(bootstrap_id, [*ids]), deadline_s)
 
     async def _record_loss(

@@ -97,7 +97,7 @@ class EventBatch(Struct, frozen=True, gc=False):
     count: int
     # Whether these events must not share a request with the events of other calls.
     is_alone: bool
-    # How many extra ledger rows the events may create. Like events, these count towards BATCH_EVENTS_MAX.
+    # How many extra transfer rows the events may create in the ledger. These count towards BATCH_EVENTS_MAX too.
     more: int = 0
 
     def ids(self) -> list[str]:
@@ -255,7 +255,7 @@ def _check_pairs(pairs: dict[object, object], expected: Any, where: str) -> None
             wrong = f"{type(value).__name__} as the value of {key!r}" if isinstance(key, str) else f"the key {key!r}"
             raise invalid(where, f"found {wrong}, expected a string: use str()") from error
         except _UNENCODABLE:
-            return  # The caller, `check_value`, reports a value that cannot be encoded.
+            return
 
 
 def _advice(value: object, where: str) -> str:
@@ -316,7 +316,6 @@ def join_events(bodies: Sequence[bytes], count: int) -> bytes:
 
 
 def check_deadline(deadline_s: float) -> float:
-    """Return `deadline_s` if it is a valid number of seconds, or else raise Rejected."""
     if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:
         raise invalid("deadline_s", f"found {deadline_s!r}, expected seconds, above 0 and at most {DEADLINE_S_MAX:g}")
     return deadline_s

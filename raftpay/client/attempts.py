@@ -14,13 +14,11 @@ from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
 from raftpay.client.routing import Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
-# A function that builds a request's parameters for one attempt. They can differ between attempts, because a batched
-# request leaves out the events of callers that have given up.
+# Builds a request's parameters anew for each attempt, since a retry leaves out the events of callers that gave up.
 MakeParams = Callable[[], Params]
 # Identifies a sent request by its connection and its message id.
 Sent = tuple[Connection, int]
-# Even a standby or a replaced cluster answers these methods. So before it sends one, the client checks that the node
-# belongs to the cluster with the live ledger.
+# Even a standby or a replaced cluster answers these methods, so the client first checks that the node's ledger is live.
 _OF_ANY_CLUSTER: Final = (
     "status",
     "members",

@@ -49,7 +49,6 @@ LINGER_EVENTS_MAX: Final = 256
 CallResults = tuple[Any, ...]
 # The start and end position of each call's events within a shared request.
 Spans = Iterable[tuple[int, int]]
-# The type of the results that a batcher returns for one call.
 ResultsT = TypeVar("ResultsT")
 _ARRAY_OF_ONE: Final = join_events((), 1)
 _count_of: Final = attrgetter("batch.count")
@@ -64,7 +63,7 @@ class BatchedCall(Struct, eq=False):
     deadline_s: float
     # When the call's deadline expires, on the event loop's clock.
     ends_s: float
-    done: asyncio.Future[Any]  # Resolves to the call's results.
+    done: asyncio.Future[Any]
     # The request that carries the call, or None while the call is queued.
     shared: "SharedRequest | None" = None
 
@@ -86,8 +85,7 @@ class SharedRequest(Struct, eq=False):
     task: asyncio.Task[None] | None = None
     # The connection and message id of the first attempt, or None if no connection was open to send it at once.
     sent: Sent | None = None
-    # A pipelined request is retried only after this future resolves, when the previous request has its results. None
-    # for all other requests.
+    # For a request sent before the previous one was answered: a retry waits here until that one has its results.
     turn: asyncio.Future[None] | None = None
     _ids: frozenset[str] | None = None
 
@@ -175,8 +173,7 @@ class Batcher(ABC, Generic[ResultsT]):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_s = inf
         self._is_flush_due = False
-        # True if the last request had only one call and nothing was queued. The next call is then sent at once, instead
-        # of waiting for other calls to join it.
+        # True if the last request had one call and none was queued. The next call is then sent without waiting.
         self._has_single_caller = False
 
     @abstractmethod
@@ -237,7 +234,6 @@ class Batcher(ABC, Generic[ResultsT]):
             del call
 
     def drop(self, call: BatchedCall) -> None:
-        """Abandon a call without waiting for its results."""
         call.done.cancel()
         self._leave(call)
         del self._calls[call]
@@ -426,8 +422,6 @@ class Batcher(ABC, Generic[ResultsT]):
 
 
 class EventBatcher(Batcher[CallResults]):
-    """The batcher for create_accounts or create_transfers."""
-
     def _params(self, joined: bytes) -> Sequence[object]:
         return (joined,)
 

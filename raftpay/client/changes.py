@@ -102,7 +102,7 @@ class ChangeStreamReader:
         end_s = self._loop.time() + check_wait(wait_s)
         while True:
             left_s = end_s - self._loop.time()
-            # Only `_wait` shares a poll with other callers. The cursor "end" means "now", so it cannot be shared.
+            # Use a shared long poll, unless time is up or the cursor is "end", whose meaning differs per caller.
             if left_s > 0 and request.after != "end":
                 page = await self._wait(replace(request, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
             else:
@@ -117,7 +117,7 @@ class ChangeStreamReader:
     async def _wait(
         self, request: PackedChangesRequest, deadline_s: float, address: str | None
     ) -> ChangePage | ClientError:
-        # Polls with the same key share a request. The key includes the wait, so that nobody waits much too long.
+        # Polls with the same key share a request. The wait is in the key, so that a short poll never joins a long one.
         key = replace(request, wait_s=round(request.wait_s, 1)), deadline_s, address
         task = self._waiting.get(key)
         if task is None or task.done():
@@ -141,7 +141,7 @@ class ChangeStreamReader:
             """Build the request for the next attempt, which waits only for the time that remains."""
             retry_state.wait_s = max(0.0, min(request.wait_s, end_s - self._loop.time()))
             if retry_state.chosen_method == retry_state.method:
-                # This node's release lacks `rewinds`, so omit it. There, a loss of data invalidates all cursors.
+                # This node is too old for `rewinds`, so omit it. On such a node, a data loss voids all cursors.
                 return ChangesRequest(request.after, request.limit, retry_state.wait_s, read=request.read)
             return replace(request, wait_s=retry_state.wait_s)
 

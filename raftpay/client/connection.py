@@ -65,7 +65,7 @@ class Connection(asyncio.Protocol):
         # The callbacks of unanswered requests, by message id. Even if its caller gave up, a request stays here until
         # its response arrives or the connection closes.
         self._unanswered: dict[int, OnReply] = {}
-        # The long polls whose wait is not over, by message id. The node's silence counts only after their timers fire.
+        # A timer for each long poll, by message id. The node's silence does not count until the poll's wait is over.
         self._held: dict[int, asyncio.TimerHandle] = {}
         # The loop time at which the node's current silence began: when it last sent bytes, or a response became due.
         self._heard_at = 0.0
@@ -243,7 +243,7 @@ class ConnectionPool:
         known: KnownLedger,
         given: Sequence[str],
     ) -> None:
-        """`secure` returns the TLS settings for a new connection, or is None. `given` has the user's addresses."""
+        """`secure`, if set, returns a new connection's TLS settings. `given` has the user's node addresses."""
         self._timeouts, self._secure, self._given = timeouts, secure, given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
@@ -391,7 +391,7 @@ class ConnectionPool:
             with contextlib.suppress(ProtocolError):
                 listed = decode_value(Operations.members.reply_decoder, reply.result)
                 addresses = {member.client for member in listed.members}
-                # A list without this node's address may be the original cluster's, from a copied cluster file.
+                # Trust the list only if this node is on it. A copied cluster file may list another cluster's nodes.
                 if connection.address in addresses:
                     return addresses
         return set()
@@ -426,7 +426,7 @@ class ConnectionPool:
         return await dial(lambda: Connection(address, self._timeouts), address, tls=tls)
 
     async def _greet(self, connection: Connection) -> None:
-        """Do the handshake, and tell the node the client's lineage. A standby needs it too, since it may take over."""
+        """Tell the node which ledger the client uses, in a handshake. Even a standby is told: it may take over."""
         announced = self.known.lineage
         epoch = await connection.greet(announced)
         self._meet(connection)

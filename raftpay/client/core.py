@@ -141,7 +141,7 @@ class ClientSession:
         if self.process != os.getpid():
             _inherited.append(self)
             return
-        with contextlib.suppress(RuntimeError):  # RuntimeError means that the loop is already closed.
+        with contextlib.suppress(RuntimeError):
             self.loop.call_soon_threadsafe(begin)
 
 
@@ -239,8 +239,7 @@ class ClientCore:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Calls in progress raise NotCommitted, or OutcomeUnknown if they may have taken
-        effect."""
+        """Close the connections. Calls in progress raise NotCommitted, or OutcomeUnknown if they may have happened."""
         self._is_closed = True
         await self._disconnect()
 

@@ -59,7 +59,7 @@ class EventCreation(Generic[Event, ResultKind]):
         self._outcomes: Callable[[Sequence[CallResults]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
 
     def send_as_repeats(self) -> None:
-        """Make every request a repeat, whose refusal is not final. Call this before the first request."""
+        """Mark all requests as resent after a data loss, so a refusal leaves the id usable. Call before any request."""
         operation = copy(self.kind.operation)
         operation.name += REPEAT_SUFFIX
         self.kind, self._spends_ids = replace(self.kind, operation=operation), False

@@ -26,8 +26,8 @@ class IdSource:
 
     def new(self) -> str:
         if self._process != os.getpid():
-            # After a fork the lock may be held, and the parent counts on from the same tail. An overflowing tail makes
-            # the code below choose a new random one.
+            # A forked child needs a new lock, as the old one may be held, and a counter that differs from its parent's.
+            # Overflowing the counter makes the code below choose a random one.
             self._lock, self._tail = threading.RLock(), 1 << _TAIL_BITS
             self._process = os.getpid()
         with self._lock:

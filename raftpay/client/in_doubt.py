@@ -25,7 +25,6 @@ class InDoubtIds:
         self._has_lost_count = False
 
     def __bool__(self) -> bool:
-        """Return whether any id is in doubt."""
         return self._has_lost_count or bool(self._ids)
 
     def add(self, ids: Iterable[str]) -> None:

@@ -34,7 +34,8 @@ def greeting_of(status: NodeStatus) -> Welcome:
 def staleness_warning(leader: NodeStatus) -> str:
     """Return a warning if this leader's ledger is not the live one and so may lack the latest payments, or ""."""
     state = state_of(leader)
-    # A new leader is UNCONFIRMED until it has checked the backup target. Warn only if it also refuses writes.
+    # Warn of a standby or closed ledger. Warn of a possibly stale one only if its leader refuses writes, because every
+    # new leader is UNCONFIRMED until it has checked the backup target.
     is_behind = state in (LedgerState.STANDBY, LedgerState.CLOSED) or (state in MAYBE_STALE and leader.refusal != "")
     return not_live_warning(state) if is_behind else ""
 

@@ -61,7 +61,7 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
 
 
 class _RefusedRepeat(Outcome[OutcomeKind], frozen=True, gc=False):
-    """The outcome of a repeat whose refusal has left its id unspent."""
+    """The refusal of an event that was resent after a data loss. Unlike other refusals, it leaves the id usable."""
 
     @property
     def sentence(self) -> str:
@@ -87,7 +87,6 @@ class ResultTable(Generic[ResultKind]):
         return self.members[number] if 0 < number < len(self.members) else None
 
     def unknown_in(self, numbers: bytes) -> bytes:
-        """Return those of the result numbers that this release does not know."""
         return numbers.translate(None, self._known)
 
 

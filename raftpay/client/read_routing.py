@@ -20,8 +20,8 @@ from raftpay.errors import ClientError, ProtocolError
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
-# A follower that has answered none of its pending queries for this long is probed. This is shorter than SUSPICION_S in
-# core.py, after which a follower that is busy with a long query would be taken for a silent node.
+# Probe a follower that has answered no pending query for this long. Waiting for SUSPICION_S (core.py) would be too
+# late: a follower that is busy with a long query would then be mistaken for a silent node.
 QUIET_S: Final = 0.15
 # A follower that needs longer than this to catch up with the leader is considered to lag, and is not used.
 LAG_S_MAX: Final = 0.5

@@ -162,7 +162,7 @@ class RecordClient(AsyncClient):
         return outcome, None
 
     async def lock_period(self, request: ClosePeriodRequest) -> PeriodLock:
-        """Close an accounting period, and return the new lock. Unlike other records, the node always returns this."""
+        """Close an accounting period, and return the ledger's new PeriodLock, which the node always includes."""
         operation: Operation[Any, Any] = Operations.close_period
         reply = await self._ask(operation, request, variant=(operation.name + RECORDS_SUFFIX, _CLOSE_PERIOD_DECODER))
         check_closed(request.through, reply.number)

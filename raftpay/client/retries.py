@@ -140,7 +140,7 @@ class RetryState:
         return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
 
     def method_for(self, node: Welcome) -> str:
-        """Return `faster_method` if this node supports it, or else `method`. Older releases send no `standing`."""
+        """Choose `faster_method`, if any, unless the node is too old for it: old nodes send no `standing`."""
         self.chosen_method = (node.standing and self.faster_method) or self.method
         return self.chosen_method
 
@@ -240,7 +240,7 @@ class RetryState:
         return (CursorLost if error.reason == CursorLost.code else Rejected)(text, code=error.reason, field=field)
 
     def failed_ahead(self, error: RpcError | None) -> None:
-        """Record that a request failed that was sent before the previous request had its reply (pipelined).
+        """Record the failure of a pipelined request, that is, one sent before the previous request was answered.
 
         `error` is None if the connection was lost. The failure never ends the retries, because its cause may be the
         previous request, or a node that is too old for pipelining.
@@ -255,15 +255,13 @@ class RetryState:
         return self._give_up().error
 
     def out_of_time(self, deadline_s: float) -> ClientError:
-        """Return the error for a caller whose deadline has expired."""
         return self._give_up(f"no answer within {deadline_s:g} s").error
 
     def closed(self) -> ClientError:
-        """Return the error for a caller whose client was closed."""
         return self._give_up("the client was closed").error
 
     def _telling_cause(self) -> str:
-        """Return extra detail for the error message: whether most nodes are unreachable, and what another answered."""
+        """Return details for the error message: whether most nodes are unreachable, and the last node's refusal."""
         address, words = self._refusal
         if not address or address in self._unreachable:
             return ""

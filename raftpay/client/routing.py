@@ -57,7 +57,8 @@ class Router:
     def follow(self, clusters: KnownClusters) -> None:
         """Update the addresses to those of the current members, plus those that the user gave.
 
-        The user's addresses are tried first, unless some belong to removed members. Then only those are tried last.
+        Addresses that the user did not give are tried last. But if the user gave removed members, those are last
+        instead.
         """
         gone = clusters.former.intersection(self._given)
         self._addresses = [one for one in self._addresses if one not in clusters.former]
@@ -99,7 +100,6 @@ class Router:
         return address != self.leader and address in self.pinned.values()
 
     def others(self, address: str) -> list[str]:
-        """Return all known addresses except the given one."""
         return [other for other in self._addresses if other != address]
 
     def accept_leader_hint(self, address: str | None, *, by: str) -> None:

@@ -173,8 +173,7 @@ class Client:
         sent_before: bool = False,
         wait_for_backup: bool = False,
     ) -> Outcomes[CreateTransferResult]:
-        """Make transfers, and return one Outcome for each, in order. Sending the same transfers again gives
-        `exists`."""
+        """Make transfers, and return one Outcome for each, in order. Sending the same ones again gives `exists`."""
         return self._create(
             self._client.transfer_creation,
             transfers,

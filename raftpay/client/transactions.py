@@ -72,7 +72,7 @@ class TransactionOutcome(Outcome[CreateTransferResult], frozen=True, gc=False):
 
 
 class _RefusedRepeat(TransactionOutcome, frozen=True, gc=False):
-    """The outcome of a repeated transaction whose refusal has left its id unspent."""
+    """The refusal of a transaction that was resent after a data loss. This refusal leaves the id usable."""
 
     @property
     def sentence(self) -> str:

@@ -30,7 +30,7 @@ from raftpay.ledger.row import FORCED, POST, VOID
 from raftpay.ledger.types import TransferDetails
 from raftpay.protocol import Operations
 
-# A deadline must be above zero, even if the write has used all of it.
+# The wait for the backup gets at least this much time, even if the write has used up the call's deadline.
 _WAIT_S_MIN: Final = 0.001
 
 

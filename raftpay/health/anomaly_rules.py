@@ -39,7 +39,7 @@ class Suspect(NamedTuple):
 
 
 class SuspectEvidence(NamedTuple):
-    """The measurements for which a node is suspected. If just one of its links is bad, `peer` is the other end."""
+    """The measurements that make a node look slow. If just one of its links is bad, `peer` is that link's other end."""
 
     signals: Signals
     peer: str = ""
@@ -94,7 +94,8 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
 def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
     if verdict not in _verdicts_before(moment, CONFIRM_S, model):
         return False
-    # A single bad link needs longer confirmation, because it can be the start or end of a fault of a whole node.
+    # Blaming a single link needs more proof, because a whole node's fault can look like that as it starts or ends. The
+    # link must have been blamed half a window ago too, and the peer must not have been blamed a window ago.
     return not peer or (
         verdict in _verdicts_before(moment, WINDOW_S / 2, model)
         and Suspect(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
@@ -132,7 +133,7 @@ def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree)
 
 
 def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
-    """Estimate when the fault began, by searching backwards for the first time at which the tree gave this verdict.
+    """Estimate when the slowdown began, by searching back for the first time the decision tree gave this verdict.
 
     The tree's inputs are medians over WINDOW_S seconds, which react half a window late. The result corrects for that.
     """
@@ -258,7 +259,7 @@ _SHARE_MIN: Final = 0.2
 _TIMES_USUAL_MIN: Final = 4.0
 # A refusal reason's usual frequency counts as known only if at least this many earlier seconds had requests.
 _HISTORY_MIN: Final = 10
-# These error codes are ignored, because clients get them at every leader change and during upgrades.
+# These error codes never count as unusual refusals, because clients get them at every leader change and upgrade.
 _ROUTINE: Final = ("not_leader", "unavailable", "unknown", "method_not_found", "unsupported")
 
 
@@ -278,7 +279,7 @@ def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
         if count < max(_COUNT_MIN, total * _SHARE_MIN):
             return
         past = [one for node in moment.nodes for one in moment.past(node, moment.time_s - _WINDOW_S) if _total(one)]
-        # The lower quartile of these past shares counts as normal, so a long incident barely raises the baseline.
+        # A refusal reason's normal share of requests is its past lower quartile, which a long incident barely raises.
         shares = sorted(_reasons(sample).get(reason, 0) / _total(sample) for sample in past)
         if len(shares) < _HISTORY_MIN or count / total < (usual := shares[len(shares) // 4]) * _TIMES_USUAL_MIN:
             continue

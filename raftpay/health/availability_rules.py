@@ -15,8 +15,8 @@ from raftpay.indicators import PeerSample
 # A missing node or leader is reported only after this long, because a normal restart or election takes less.
 GRACE_S: Final = 10.0
 _BEHIND_S_MAX: Final = 10.0
-# The lag limit for nodes of older releases, which are judged by their ledger's time. It is higher than _BEHIND_S_MAX
-# because an idle cluster advances that time only every ten seconds.
+# A node of an older release counts as lagging if its ledger's time is this many seconds behind. The limit is above
+# _BEHIND_S_MAX because an idle cluster advances that time only every ten seconds.
 _LEDGER_BEHIND_S_MAX: Final = 30.0
 # A lagging node is assumed to be fetching a snapshot if it writes this many bytes a second more than the leader.
 _FETCHING_BYTES_S: Final = 256 * 1024
@@ -37,7 +37,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
         yield _no_quorum(moment, down, has_majority=margin >= 0)
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
-            # This can be a brief false alarm, because a node that is shutting down behaves the same way.
+            # This finding can be a brief false alarm: a node that is shutting down also answers only its peers.
             evidence = f"Its peers reach it, but it does not answer at {node.address}."
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
@@ -101,7 +101,7 @@ def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
 
 
 def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
-    """Return the time since which the node has been silent, as far back as its peers' records go. 0 means unknown."""
+    """Return when the node's peers last heard from it, as far back as their records go. 0 means unknown."""
     replied_s, listening_s = _contact_s(moment, node)
     return replied_s or listening_s
 
@@ -238,7 +238,7 @@ def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
     for node in moment.nodes:
         if (status := moment.status(node)) is None:
             continue
-        # A deposed leader can still claim to lead, so override `is_ready`, the flag by which the checks know a leader.
+        # The checks treat a node with `is_ready` as the leader. Set it only for the real one, not a deposed leader.
         for name, evidence in evidence_in(replace(status, is_ready=node is leader)).items():
             if evidence:
                 yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")

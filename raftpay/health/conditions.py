@@ -54,7 +54,6 @@ class HealthCondition:
     _: KW_ONLY
     # For the documentation: exactly when the problem is reported, if the title does not make that clear.
     when: str = ""
-    # A sentence on how the problem affects payments.
     effect: str = ""
     # The broad category of the problem. Several conditions can share one.
     cause: Cause = Cause.UNKNOWN

@@ -102,7 +102,7 @@ def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
 
 
 def _without_gaps(nodes: Sequence[ObservedNode], times: Sequence[float]) -> list[float]:
-    """Keep only the times shortly before which some node was running, so that a days-long outage is skipped quickly."""
+    """Drop the times at which all nodes had been down for a while, so that a days-long outage is skipped quickly."""
     return [time_s for time_s in times if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes)]
 
 

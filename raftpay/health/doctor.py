@@ -30,7 +30,7 @@ class Doctor:
         self._members_index = 0
 
     async def examine(self) -> Diagnosis:
-        """Poll every member and return a diagnosis. Raises ClientError only until the member list is first fetched."""
+        """Poll every member and return a diagnosis. Raises ClientError if no call has yet got the member list."""
         if not self.nodes:
             self._follow(await self._client.members(deadline_s=self._timeout_s))
         moved, seen = await asyncio.gather(self._try_successor(), asyncio.gather(*map(self._observe, self.nodes)))
@@ -80,7 +80,7 @@ class Doctor:
         except ClientError as error:
             return node.with_status(None, str(error) if isinstance(error, Rejected) else "", time.time())
         seen = node.with_status(status, "", time.time())
-        # If the request fails, keep just the status. Nodes of older releases always refuse it.
+        # If the node's samples cannot be fetched, keep just its status. Older releases have no samples.
         with suppress(ClientError):
             new = await self._client.indicators(
                 after_s=node.after_s(status), address=node.address, deadline_s=self._timeout_s

@@ -64,8 +64,6 @@ class NodeMeasurements:
 
 @dataclass(frozen=True, slots=True)
 class LinkMeasurements:
-    """The quality of the network link between two nodes."""
-
     # The round trip time, less the scheduling delays inside the two nodes.
     round_trip_s: float
     # The link's shortest round trip time in the last few hours.
@@ -215,7 +213,7 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
     if (round_trip_s := typical(trips)) is None:
         return None
     usual_s = min(usual, default=round_trip_s)
-    # Too much delay may have been subtracted above. Use at least the usual time, or other links would look slow.
+    # Never report a round trip below the link's usual one, or the other links would look slow by comparison.
     return LinkMeasurements(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
 
 

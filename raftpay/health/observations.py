@@ -24,7 +24,6 @@ class ObservedNode:
     zone: str = ""
     is_voter: bool = True
     is_spare: bool = False
-    # The status is None if the node did not answer.
     status: NodeStatus | None = None
     # If the node answered with an error instead of its status, this is the error's text.
     refusal: str = ""

@@ -129,7 +129,7 @@ def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
             offset_s = status.clock_offset_s
         if offset_s is not None:
             offsets[node.name] = offset_s
-            # Allow for measurement error: the offset includes the time that the leader's message was under way.
+            # A measured clock offset includes the travel time of the leader's message, so tolerate that much error.
             trips = [peer.round_trip_max_s or 0.0 for sample in recent for peer in sample.peers.values()]
             doubts[node.name] = max(trips, default=0.0) + max((one.loop_delay_max_s for one in recent), default=0.0)
     middle_s = (typical(offsets.values()) or 0.0) if len(offsets) > 2 else 0.0

@@ -64,8 +64,8 @@ def maintenance(status: NodeStatus) -> str:
     if not status.leads:
         return ""
     if (pause := status.pause) is None:
-        # This cluster has no maintenance pause of its own. But a standby that may promote itself also reads pauses that
-        # are recorded in the backup storage.
+        # The cluster itself is not paused. But if it is a standby that may promote itself, a maintenance pause that is
+        # recorded in the backup storage can still hold it back.
         arming = _following(status).arming
         return f"This standby says: {arming.held_back}" if arming and arming.state == "paused" else ""
     told = f"They are paused until {utc_text(pause.until_ns)} UTC, by {pause.by}"

@@ -138,7 +138,6 @@ def _form_of(record: Struct) -> list[bytes | int]:
 _ROWS_PER_SLICE: Final = 48
 _SEGMENTS_PER_SLICE: Final = 24
 
-# The type of `SealedFiles._read`, which runs a function that reads from disk without blocking the event loop.
 Read = Callable[[Callable[[], Any]], Slices[Any]]
 
 
@@ -183,9 +182,9 @@ class AccountHistory:
     def _slice(
         self, account: int, numbers: range, scan: Callable[[Iterator[int]], Answer], is_end: Callable[[Answer], bool]
     ) -> Slices[tuple[Answer, range]]:
-        """Call `scan` with the first few of the segments `numbers` that may have rows of the account.
+        """Call `scan` with the next few segments that may have rows of the account, taken from the list `numbers`.
 
-        Return its result and the segments that are left to scan. None are left if `is_end(result)` is true.
+        Return the scan's result and the segments still to scan. None are left if `is_end(result)` is true.
         """
 
         def work() -> tuple[Answer, range]:
@@ -199,7 +198,7 @@ class AccountHistory:
         return answer
 
     def _segments(self, account: int, first: int, last: int) -> range:
-        """Return the numbers of the segments with the rows [first, last), from the account's opening on."""
+        """Return the numbers of the segments with the rows [first, last), except those older than the account."""
         sealed = self._sealed
         count = len(sealed)
         start = max(bisect_right(sealed.ends, first, 0, count), bisect_right(sealed.account_ends, account, 0, count))

@@ -45,8 +45,8 @@ from raftpay.storage.snapshots import StateFile, encode_list
 class Archive:
     """The sealed segments in one data directory, together with their lookup files and indexes."""
 
-    # Segments are grouped by this many. Each full group gets a file list, which snapshots name instead of every file,
-    # and a catalog, which startup reads instead of every segment.
+    # The number of segments in a group. Each full group gets a file list, so that snapshots need not name every file,
+    # and a catalog, so that startup need not read every segment.
     list_segments = 256
     index_type = KeyIndex
     by_account_type = AccountSegmentIndex
@@ -243,9 +243,9 @@ class Archive:
         self.by_account.load(names, self.segments, digest_of)
 
     def _continues(self, catalog: Catalog) -> bool:
-        """Return whether the catalog can be used: it describes the next segments of the chain, and matches this disk.
+        """Return whether the catalog describes the next segments of the hash chain, and the files on this disk.
 
-        It matches if the file list that it names is intact, which shows that this node wrote these very files.
+        An intact copy of the catalog's file list shows that this node wrote those very files.
         """
         is_next = catalog.manifest(0).previous == self._previous(self.segments)
         return is_next and len(catalog.summaries) == self.list_segments and self._is_here(catalog.listed)
@@ -397,7 +397,7 @@ class Archive:
     # ---- Repairing damaged files
 
     def derived_of(self, number: int) -> Iterator[str]:
-        """Yield the names of a segment's rebuildable files: its lookup file, and any file list and catalog it ends."""
+        """Yield the name of the segment's lookup file and, if it ends a group, of the group's file list and catalog."""
         manifest = self.sealed.headers[number].manifest
         yield lookup_name(manifest)
         if (number + 1) % self.list_segments == 0 and number < len(self._lists) * self.list_segments:
@@ -405,7 +405,7 @@ class Archive:
 
     @property
     def derived(self) -> list[str]:
-        """The names of all files that this node can rebuild from its segments, including the index runs."""
+        """The names of all files that this node can rebuild from its segments, including the index files."""
         names = [name for number in range(self.segments) for name in self.derived_of(number)]
         return names + [run.name for index in self.indexes for run in index.runs]
 
@@ -470,7 +470,7 @@ class Archive:
         yield from self._rewrite_list(header.manifest.number // self.list_segments)
 
     def _rewrite_list(self, place: int) -> Steps:
-        """Rewrite the outdated file lists and catalogs, from the group of segments with the number `place` on."""
+        """Rewrite the file list and the catalog of segment group number `place`, and of all later groups."""
         self._lists = self._lists[:place]
         yield from self._write_lists()
 

@@ -51,10 +51,9 @@ class ChainReader:
             number, previous = number + 1, manifest.digest
 
     def _next(self, found: dict[str, list[str]], number: int, previous: bytes) -> Manifest | None:
-        """Return the manifest of segment `number`, or None if it is incomplete or does not follow the digest
-        `previous`.
+        """Return the manifest of segment `number`, or None if a file is missing or it does not follow `previous`.
 
-        `found` has the names of the files with that segment number, grouped by the digest in the name.
+        `previous` is the digest of the segment before. `found` has the segment's file names, by the digest in the name.
         """
         manifests = [
             manifest for names in found.values() if (manifest := self._manifest(names[0])).file_names == sorted(names)

@@ -147,7 +147,6 @@ def tables_of(version: int) -> tuple[TableSchema, TableSchema, TableSchema]:
     )
 
 
-# The schemas of the newest format version.
 TABLES: Final = tables_of(VERSIONS[-1])
 TRANSFERS, ACCOUNTS, FAILED = TABLES
 
@@ -260,8 +259,8 @@ def replay(numbers: dict[str, Numbers], moves: AccountMoves, balances: Ints) -> 
     firsts, ends = moves.starts[:-1], moves.starts[1:]
     sides = ((pending, False), (posted, False), (pending, True), (posted, True))
     for place, (change, is_of_credit) in enumerate(sides):
-        # One cumulative sum runs over all accounts, and each account subtracts the sum before its first entry. The
-        # result is exact even if the cumulative sum wraps around.
+        # Compute all accounts' running balances with one cumulative sum, from which each account subtracts the part
+        # before its first entry. The result is exact even if the sum wraps around.
         deltas = np.where(is_credit == is_of_credit, change[rows], 0)
         sums = np.cumsum(deltas)
         found = sums + np.repeat(balances[place] - sums[firsts] + deltas[firsts], ends - firsts)

@@ -35,7 +35,6 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def parts_of(data: bytes) -> list[bytes]:
-    """Split the data into parts of one megabyte."""
     return [data[offset : offset + _PART_BYTES] for offset in range(0, len(data), _PART_BYTES)]
 
 

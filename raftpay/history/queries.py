@@ -180,7 +180,7 @@ class SealedFiles:
         self._targets = TargetSums(archive, self._read)
         pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._movements)
         self._accounts = AccountHistory(archive, self._read, pager)
-        # The key and the rows of the last search with a limit of 0. Such a search only prefetches for the next one.
+        # A search with a limit of 0 only prefetches rows for the next search. Its key and those rows are kept here.
         self._prefetched: tuple[object, list[LedgerRow] | None] = None, None
 
     @property
@@ -243,9 +243,9 @@ class SealedFiles:
                 yield number, places[first : first + _ROWS_PER_SLICE]
 
     def _find_at(self, number: int, places: Sequence[tuple[int, str]]) -> dict[str, LedgerRow | FailedId]:
-        """Return what is stored for each id that really is at its position in the segment `number`.
+        """Return the row or refusal of each id in `places` that is really stored in segment `number`.
 
-        `places` has the candidates from the index as (position, id), in ascending order.
+        `places` has the index's possible matches as (position, id), in ascending order.
         """
         end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
         self._archive.lookup(number).read_ahead([place for place, _ in places[:end]])
@@ -259,7 +259,7 @@ class SealedFiles:
         return found
 
     def _failed(self, number: int, places: Sequence[tuple[int, str]]) -> Iterator[tuple[str, FailedId]]:
-        """Yield the (position, id) candidates that match a refused transfer. Their positions follow the last row."""
+        """Yield the id and refusal of each (position, id) in `places` that is a refused transfer of the segment."""
         lookup = self._archive.lookup(number)
         manifest = lookup.header.manifest
         for place, id_ in places:
@@ -334,8 +334,7 @@ class SealedFiles:
         return found[: query.limit]
 
     def _try_few(self, kind: KeyKind, keys: PackedKeys, first: int) -> list[LedgerRow] | None:
-        """Return the rows that may have `keys`, in ascending order. None means that they are many, or a file is
-        corrupt.
+        """Return the rows that may have `keys`, ascending, or None if there are too many or a file is corrupt.
 
         The index matches by hash, so the caller must check each row.
         """

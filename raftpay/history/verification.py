@@ -107,7 +107,6 @@ class _EarlierRows:
 
 
 def no_rows(_sealed: int) -> Iterable[SegmentColumns]:
-    """Return no segments. This is the default for the argument `unsealed` of `check_archive`."""
     return ()
 
 
@@ -116,7 +115,6 @@ CrossCheck = Callable[[Manifest, Sequence[Ints]], Iterable[str]]
 
 
 def no_cross_check(_manifest: Manifest, _closing: Sequence[Ints]) -> Iterable[str]:
-    """Report no problems. This is the default for the argument `cross_check` of `check_archive`."""
     return ()
 
 
@@ -261,7 +259,7 @@ def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> I
 
 
 def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
-    """Check that each transaction's legs directly precede the row that closes it, and that no other row names it.
+    """Check that a transaction's legs directly precede its NOTE row, and that no other row claims to be a leg.
 
     A transaction never spans two segments.
     """

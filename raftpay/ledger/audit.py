@@ -18,8 +18,7 @@ from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.types import LOCAL_CALLER, UNIT_SETTINGS, Access, AuditEvent, SetSetting
 
 SUBJECT_KEY: Final = "audit subject"
-# An audit row's reference begins with the caller's name and a space. This name for a local caller needs special
-# handling, because it contains spaces itself.
+# The name of a local caller in the audit log. It contains spaces, so a row's text cannot be split at the first one.
 _NAMELESS: Final = "a program on this machine "
 
 

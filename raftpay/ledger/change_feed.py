@@ -79,11 +79,11 @@ class Lineages(Struct, frozen=True):
 
     @property
     def newest(self) -> "Lineages":
-        """Return only the newest lineage, for readers that cannot rewind after a data loss."""
+        """Return only the history since the last data loss (the newest lineage), for readers that cannot rewind."""
         return Lineages(self._names[-1])
 
     def loss_after(self, cursor: str) -> Loss | None:
-        """Return the data loss that ended the cursor's lineage, or None if no loss has ended it."""
+        """Return the data loss that ended the stretch of history (lineage) named in the cursor, or None."""
         return dict(zip(self._names, self.losses, strict=False)).get(lineage_of(cursor))
 
     def loss_of(self, cursor: str) -> Loss | None:

@@ -37,8 +37,7 @@ def _try_read(payload: bytes) -> "TransferCommand | None":
 def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "TransferCommand | None":
     """Re-encode a decoded request as a command that the compiled code can apply.
 
-    Returns None if there is no compiled code, if the request is a repeat, or if it has values that a log entry cannot
-    hold.
+    Returns None without compiled code, for a request repeated after data loss, or if a value cannot be encoded.
     """
     if not native.IS_COMPILED:
         return None

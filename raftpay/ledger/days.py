@@ -75,7 +75,7 @@ class Calendar(NamedTuple):
         return bool(self.closed) and self.day_of(time) <= self.closed
 
     def judge(self, change: SetSetting, time: int) -> SettingResult:
-        """Validate a change of the UTC offset or of the last closed day. Return DONE if it is allowed at `time`."""
+        """Return DONE if the UTC offset or the last closed day may be set to this value at `time`, or else why not."""
         if change.key not in (CLOSED_SETTING, OFFSET_SETTING) or not _NUMBER.fullmatch(change.value):
             return SettingResult.INVALID
         number = int(change.value)

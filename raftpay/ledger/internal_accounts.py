@@ -10,7 +10,7 @@ from typing import Final
 
 # The ids of the audit log's accounts start with this. Clients cannot use those ids, because a valid id has no space.
 SYSTEM_PREFIX: Final = "raftpay "
-# `raftpay pay` records its files and runs in these two accounts (payments/register.py).
+# `raftpay pay` records each payment file, and each run of the command, in these accounts (payments/register.py).
 FILES_ACCOUNT: Final = "raftpay:files"
 RUNS_ACCOUNT: Final = "raftpay:runs"
 BENCH_PREFIX: Final = "raftpay:bench:"

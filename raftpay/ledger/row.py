@@ -25,7 +25,7 @@ from raftpay import native
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.types import TransferFlag
 
-# These are the column types. The numeric ones are typecodes of the `array` module.
+# The column types. The numeric ones are typecodes of the `array` module.
 TEXT: Final = ""
 ACCOUNT: Final = "i"
 UINT16: Final = "H"
@@ -310,14 +310,12 @@ class RowBlock(RowColumns):
         self.refusals: list[Refusal] = []
         self._endings: dict[int, int] = {}
         self._reversals: dict[int, list[int]] = {}
-        # The methods `endings`, `reversals` and `dated` build their indexes lazily. These count the rows indexed so
-        # far.
+        # How many rows the lazily built indexes of `endings`, `reversals` and `dated` cover so far.
         self.endings_known = self.reversals_known = self._dated_known = 0
         self._dated: dict[int, array[int]] = {}
 
     @property
     def end(self) -> int:
-        """Return the row number after the block's last row."""
         return self.first + len(self.ids)
 
     @property

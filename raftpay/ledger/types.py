@@ -30,7 +30,7 @@ BACKDATE_RIGHT_VERSION: Final = 6
 AUDIT_SUBJECTS_VERSION: Final = 6
 # From this command version on, a token can expire, and the ledger records when it was granted.
 TOKEN_EXPIRY_VERSION: Final = 6
-# From this command version on, a loss is open until it is closed (replica/losses.py), and requests can be repeats.
+# From this command version on, a data loss is open until closed (replica/losses.py), and requests can be repeated.
 LOSSES_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
@@ -130,10 +130,10 @@ _LIMIT_POSITION: Final = 5
 
 
 class _AccountMeta(StructMeta):
-    """Warns when an Account is created with an explicit overdraft_limit of 0 that has no effect.
+    """Warns when an Account is given overdraft_limit=0 although its flags set no limit.
 
-    This is a metaclass because only the constructor call can tell an explicit 0 from the default. There is no warning
-    for a positional 0 that further arguments follow, nor when an Account is decoded.
+    Only a metaclass can tell an explicit 0 from the default. It does not warn when an Account is decoded, or if the 0
+    is passed by position and is not the last argument.
     """
 
     def __call__(cls, *args: object, **fields: object) -> Any:
@@ -325,11 +325,11 @@ class CreateTransactions(Struct, frozen=True, array_like=True, tag=6):
 
 
 class RepeatTransfers(CreateTransfers, frozen=True, array_like=True, tag=11):
-    """Transfers that their sender repeats after a loss. A refusal does not use up an id. It exists since version 6."""
+    """Transfers that a client sends again after data loss. A refused id stays usable. It exists since version 6."""
 
 
 class RepeatTransactions(CreateTransactions, frozen=True, array_like=True, tag=12):
-    """Transactions that their sender repeats after a loss, with the same rule as RepeatTransfers."""
+    """Transactions that a client sends again after data loss. A refused id stays usable."""
 
 
 class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):

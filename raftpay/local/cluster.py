@@ -305,7 +305,7 @@ class LocalCluster:
         node.send_signal(signal.SIGSTOP, NodeState.PAUSED)
 
     def resume(self, name: str) -> None:
-        """Send SIGCONT to a paused node, so that it continues."""
+        """Send SIGCONT to a paused node."""
         node = self._running(name)
         record_action(self.directory, f"{name} resumed")
         node.send_signal(signal.SIGCONT, NodeState.RUNNING)
@@ -568,7 +568,7 @@ class LocalCluster:
     def _known_leader(self) -> str | None:
         """Return the name of the serving leader if every started node knows that leader, or else None."""
         leader = self._serving_leader()
-        # A node that has died counts as started and never answers. So `wait` goes on to report its death.
+        # Include nodes that died. They never answer, so `wait` keeps polling and then reports the death.
         started = [name for name in self.names if self.state(name) in (NodeState.RUNNING, NodeState.DIED)]
         answers = [self.probe(name) for name in started] if leader is not None else []
         return leader if all(answer is not None and answer.leader == leader for answer in answers) else None

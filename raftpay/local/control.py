@@ -30,8 +30,6 @@ Action = Literal[
 
 
 class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Asks the supervisor of a local cluster to perform one action."""
-
     action: Action
     # A node's name, or "leader". It is empty for the actions list, ready, heal and down.
     node: str = ""
@@ -61,19 +59,15 @@ class NodeProcess(Struct, frozen=True):
 
 
 class ControlReply(Struct, frozen=True):
-    """Holds the supervisor's reply to a control request."""
-
     # The reason why the request was not carried out, or None.
     error: str | None = None
     # True if the request itself was invalid.
     is_misuse: bool = False
     # The name of the node that the request affected, or of the first one if there were several.
     node: str = ""
-    # A sentence to show to the user.
     message: str = ""
     # The name of the leader, in the reply to "ready".
     leader: str | None = None
-    # The current state of all node processes.
     nodes: list[NodeProcess] = []
 
 

@@ -138,8 +138,7 @@ class _SlowTransport:
         while self.under_way and not self.below.is_closing():
             due_s, data = self.under_way[0]
             if (early_s := due_s - time.monotonic()) > 0:
-                # Wait at least a millisecond, because uvloop rounds delays to milliseconds and would spin on a shorter
-                # delay.
+                # Wait at least a millisecond: uvloop rounds a shorter delay to zero and would spin.
                 self._loop.call_later(max(early_s, 0.001), self._pass_on)
                 return
             self.below.write(data)

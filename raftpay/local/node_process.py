@@ -32,7 +32,6 @@ class ProcessHandle:
 
     name: str
     log: Path
-    # The handle of the process, or None before the first start.
     process: subprocess.Popen[bytes] | None = None
     state: NodeState = NodeState.STOPPED
     # The offset in the log file at which the output of the current process begins.
@@ -93,7 +92,7 @@ class ProcessHandle:
             self.state = NodeState.KILLED
             self.process.kill()
             self.process.wait()
-        # An exit by SIGTERM is a clean stop too, because a node that has just started has no signal handler yet.
+        # An unexpected exit code means the node died. SIGTERM is fine: a new node has no signal handler yet.
         if self.state is NodeState.STOPPED and self.process.returncode not in (0, -signal.SIGTERM):
             self.state = NodeState.DIED
         return self.state is not NodeState.KILLED

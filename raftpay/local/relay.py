@@ -34,7 +34,7 @@ def webhook_secret(directory: Path) -> str:
 class LocalRelay:
     """Sends a local cluster's events to `url`, or nowhere if that is None. Raises ConfigError for an unusable URL.
 
-    It begins with the ledger's first event, and after a restart it continues where it was.
+    The relay begins with the ledger's first event, and after a restart it continues where it left off.
     """
 
     def __init__(self, cluster: LocalCluster, url: str | None, *, say: Callable[[str], None]) -> None:

@@ -36,8 +36,6 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class SupervisorExit(Enum):
-    """Says how a supervised cluster ended."""
-
     STOPPED = "stopped"
     """All nodes stopped as asked."""
     EARLY = "early"
@@ -60,7 +58,6 @@ class Supervisor:
         self._ready = asyncio.Event()
         # This becomes true after a second signal, when the nodes are killed instead of stopped.
         self._is_killed = False
-        # This lock makes control requests run one at a time.
         self._request_lock = asyncio.Lock()
         # The names of the nodes whose death has been reported already.
         self._reported: set[str] = set()
@@ -112,7 +109,7 @@ class Supervisor:
 
     async def _watch(self) -> None:
         timeline = TimelineReader(self._cluster.directory, self._cluster.names)
-        await asyncio.to_thread(timeline.read)  # Skip what happened before the cluster was ready.
+        await asyncio.to_thread(timeline.read)  # Discard the events from before the cluster was ready.
         while not self._stop_asked.is_set():
             for event in await asyncio.to_thread(timeline.read):
                 if event.kind in ("elected", "steps_down"):
@@ -280,7 +277,7 @@ class Supervisor:
             case "cure":
                 message = f"{name} is cured" if str(cluster.sickness(name)) else f"{name} was not slowed"
                 cluster.cure(name)
-                # Name the nodes that are still slow. If the leader has changed, `cure leader` hit the wrong node.
+                # Name the nodes that are still slow, in case `cure leader` hit the wrong node after a leader change.
                 message += self._still_sick()
             case "wipe":
                 cluster.wipe(name, force=request.force)

@@ -22,7 +22,7 @@ ACTIONS_NAME: Final = "actions.jsonl"
 # One read takes at most this much from the end of each file, which is several thousand lines.
 READ_BYTES_MAX: Final = 1024 * 1024
 ACTION: Final = "action"
-# Kinds of events, with causes before their effects. Events of the same millisecond are sorted in this order.
+# Events in the same millisecond are sorted by kind in this order, which puts causes before their effects.
 _CAUSES: Final = (ACTION, "pre_vote", "campaign", "steps_down", "vote", "elected")
 _EVENT_LINE: Final = re.compile(
     r"(\S+) \w+ raft (.*) event=(\w+) term=(\d+) last_index=(\d+) last_term=(\d+) commit_index=(\d+)"

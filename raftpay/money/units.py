@@ -33,7 +33,7 @@ def units_in(settings: Mapping[str, bytes], codes: Iterable[str] | None = None) 
 
 
 def setting_of(code: str, decimals: int) -> SetSetting:
-    """Return the setting change that records a custom currency's decimals. It fails if others are already recorded.
+    """Return the setting change that records a custom currency's decimals. The ledger refuses to change them later.
 
     Raises AmountError if the code is invalid, or if ISO 4217 already defines its decimals.
     """

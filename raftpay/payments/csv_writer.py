@@ -15,8 +15,7 @@ from typing import Final, TextIO
 SCIENTIFIC: Final = re.compile(r" *[0-9](?:[.,][0-9]+)?[Ee]\+[0-9]{2,3} *")
 
 _CONTROLS: Final = "\x00-\x1f\x7f-\x9f"
-# This character and four hexadecimal digits encode a control character that has no Unicode symbol such as ␊. They also
-# encode such a symbol if the original text contains it.
+# Followed by four hex digits, this escapes a control character that has no symbol like ␊, or such a symbol itself.
 _ESCAPE: Final = "\u2426"
 _PICTURES: Final = "\u2400-\u2426"
 _SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"

@@ -74,8 +74,7 @@ class OriginalFile:
 
 
 _KEY_BYTES, _TAG_BYTES = 4, 2
-# Comparing sketches builds a set, which takes 20 times the memory of an array. To save memory, a long sketch is
-# compared in parts. Each part has at least this many payments.
+# Long lists of checksums are compared in parts of at least this many, as a set takes 20 times an array's memory.
 _PART_KEYS_MIN: Final = 150_000
 _PARTS_MAX: Final = 8
 
@@ -100,7 +99,7 @@ class Sketch:
         return self
 
     def shared_with(self, others: Iterable["Sketch"]) -> set[int]:
-        """Return the keys of this sketch that also occur in at least one of the `others`."""
+        """Return the checksums of payer, payee and amount (`keys`) that also occur in one of the `others`."""
         shared, theirs = set[int](), [other.keys for other in others]
         step = max(_PART_KEYS_MIN, len(self.keys) // _PARTS_MAX + 1)
         for start in range(0, len(self.keys) if theirs else 0, step):
@@ -108,7 +107,7 @@ class Sketch:
         return shared
 
     def count(self, keys: set[int]) -> tuple[Counter[int], Counter[tuple[int, int]]]:
-        """Return two counters of the payments whose key is in `keys`: one by key, and one by the pair (key, tag)."""
+        """Count the payments whose checksum is in `keys`: by that checksum, and by (checksum, reference's checksum)."""
         chosen = bytes(map(keys.__contains__, self.keys))
         own = list(compress(self.keys, chosen))
         return Counter(own), Counter(zip(own, compress(self.tags, chosen), strict=True))

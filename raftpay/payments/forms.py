@@ -70,8 +70,7 @@ _RETRY: Final = (
     "Nothing was paid. When the cause is fixed, run the file with --retry-refused, or pay the line in another file, "
     "never both"
 )
-# The advice for a line whose id was already paid with different fields. The ledger's own advice is to use a new id,
-# which would pay the whole amount a second time.
+# Replaces the ledger's advice for an id that was paid with other fields. A new id, as it advises, would pay twice.
 _PAID_OTHERWISE: Final = (
     "A payment was made with this id, and the line says something else. If it means that payment, look it up, restore "
     "the line as it was paid, and pay only the difference, with a new id; if it means another one, give it a new id"

@@ -58,7 +58,7 @@ from raftpay.payments.summary import Summary
 from raftpay.payments.versions import EarlierPayments, FileVersion, MinHashes, RunChoice, VersionDifference, choose_run
 from raftpay.protocol import LedgerClock
 
-# The most attempts to record the start of a file's payment. One fails if another command records the same file first.
+# How often to try recording that a file's payment begins. An attempt fails if another command gets there first.
 _RACES_MAX: Final = 20
 
 
@@ -74,7 +74,7 @@ class PreparedFile:
     size: int
     # The ledger's record of paying this file, or None for a file of accounts or an ISO 20022 message.
     run: FileRun | None = None
-    # A ledger time. A payment that has one of this file's ids but was made before this time came from another file.
+    # The ledger time before which a payment with one of this file's ids must have come from another file.
     since: int = 0
     # Whether an earlier command began to pay this file. Requests of that command may still be in flight.
     is_resumed: bool = False
@@ -138,8 +138,7 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
 
 
 async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
-    """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines, unless they are
-    skipped.
+    """Parse all lines into batches in a temporary file. Raises ConfigError for malformed lines unless told to skip.
 
     If given, `see` is called with each batch of payments before the batch is stored, and may change the payments' ids.
     """
@@ -281,8 +280,8 @@ class _PaymentIntake:
         if other.run.begun_at:
             # Another command has begun to pay this file since we looked it up, so the caller has to choose again.
             return None
-        # `like` has the runs of a recent file with similar payments. This file may be a renamed copy of it, unless this
-        # file already has earlier versions of its own.
+        # This file may be a renamed copy of a recent similar file (`like`) if it has no earlier versions of its own,
+        # and treating it as that file would change the run that pays it.
         is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
         if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
             self._history = like
@@ -365,8 +364,7 @@ class _PaymentIntake:
         return notes
 
     def _takes_place_of(self, original: OriginalFile) -> bool:
-        """Treat this file as a copy of `original`, an earlier file with the same payments, so that it gets the same
-        ids.
+        """Adopt the payment ids of `original`, an earlier file with the same payments, and return True.
 
         Return False without a change if, for instance, this very file was begun before and so has ids already.
         """

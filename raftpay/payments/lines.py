@@ -19,7 +19,6 @@ class Rejection(NamedTuple):
     reason: str
 
 
-# A parsed line is its number and the transfer, account or rejection that it became.
 ParsedLine = tuple[int, Transfer | Account | Rejection]
 
 

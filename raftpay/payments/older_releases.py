@@ -238,10 +238,10 @@ class OlderReleases:
         self.hint = ""
 
     async def is_known_by_min_hashes(self, run: FileRun) -> bool:
-        """Return whether this file counts as a version of the file of `run` merely because they share a payment's hash.
+        """Return whether one shared payment hash is enough to treat this file as a version of the file that `run` paid.
 
-        That rough test decides if the files cannot be compared exactly: an older release began `run`, and either did
-        not record its unpaid lines or parsed the file differently.
+        It is enough if no exact comparison is possible: an older release began `run`, and either did not record its
+        unpaid lines or parsed the file differently.
         """
         if run.adopted or not (run.sketch or run.done_at):
             return True
@@ -300,7 +300,7 @@ class OlderReleases:
         await self._register.record((each, "paid by another file") for each in ids)
 
     def marks(self) -> MinHashes:
-        """Return the smallest hashes of the payments as older releases parsed them, or none if today's are equal."""
+        """Return the smallest hashes of the payments as older releases parsed them; none if today's parser agrees."""
         marks = MinHashes()
         for batch in self._read_leniently() if self._given.is_read_differently else ():
             marks.see(contents_of(cast("list[Transfer]", batch.events)))
@@ -350,8 +350,7 @@ class OlderReleases:
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
-        """If release a4edf80 also began this file under its present name, record a second run for that, and return
-        True.
+        """Record a second run if release a4edf80 also began this file under its present name. Return whether it did.
 
         That release treated the same bytes under two names as two separate files. `run` is the run that was recorded
         under the other name, and `number` is the number for the second run.

@@ -86,8 +86,7 @@ class PayOptions:
         )
 
     def with_units(self, recorded: Units) -> Self:
-        """Return the options with the currency decimals `recorded` in the ledger added. Raises ConfigError on a
-        conflict.
+        """Return the options plus the currency decimals `recorded` in the ledger. Raises ConfigError on a conflict.
 
         With `is_lenient` nothing is added: old programs give amounts in minor units unless they declare the decimals.
         """

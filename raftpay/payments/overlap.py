@@ -91,7 +91,7 @@ _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
 
 
 class RecentFile(NamedTuple):
-    """A file that was run in the last few days."""
+    """A payments file that `raftpay pay` began or finished in the last few days."""
 
     # The ledger's record of paying the file's latest version. It may lack the progress made since the start.
     run: FileRun
@@ -203,9 +203,8 @@ class RecentFiles:
                 yield [record for record in found if record and hold_status(record) not in ("expired", "voided")]
 
 
-# Two files count as related if more than this many of their payments agree even in the reference. Long files need one
-# line in a hundred, and short ones only a third of their lines. If the references differ, over twice this many are
-# needed.
+# Two files are related if more than this many payments agree even in the reference, or over twice as many otherwise.
+# Long files need more, and short ones fewer: the thresholds also depend on the smaller file's length.
 _FEW: Final = 5
 _TABLES: Final = """
     CREATE TABLE payment (id UNIQUE, parties, amount, reference, text, file, is_copied, line, differs);
@@ -240,12 +239,12 @@ class Overlap:
 
     @property
     def unfinished(self) -> list[FileRun]:
-        """The runs of related files that could still pay more if they were run again."""
+        """The records of the related files that could still pay more lines if `raftpay pay` were run on them again."""
         return [run for run in self.related if not run.done_at]
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the user must confirm the file. That is not needed if all the payments it shares were refused."""
+        """Whether the user must confirm the file. There is no need if the ledger refused all the shared payments."""
         return bool(self.paid or self.altered) or any(not (run.through_at or run.replaced_at) for run in self.related)
 
 
@@ -335,8 +334,8 @@ class OverlapSearch:
 
     async def _is_for_another_day(self, other: RecentFile) -> bool:
         own_dates, their_dates = dates_in(self._run.file), dates_in(other.run.file)
-        # Files are for different days only if their names contain different dates. Even then they are not, if another
-        # file has taken over this file's unpaid lines.
+        # The files can be for different days only if their names have different dates, and no other file has taken over
+        # this file's unpaid lines.
         if not own_dates or not their_dates or own_dates & their_dates or (self._last and self._last.replaced_at):
             return False
         shared = self._checked.sketch.shared_with([other.sketch])
@@ -348,7 +347,7 @@ class OverlapSearch:
         if not (versions[-1].through_at or versions[-1].done_at):
             return False
         tags = set(self._checked.sketch.count(shared)[1])
-        # The other file still has unpaid lines, which cannot be looked up. Its checksums show if one equals ours.
+        # The other file's unpaid lines are not in the ledger, so use its checksums to see if one equals a line here.
         if not versions[-1].done_at and not tags.isdisjoint(other.sketch.count(shared)[1]):
             return False
         async for payments in self._recent.payments(versions):
@@ -398,7 +397,7 @@ class OverlapSearch:
         return sketch
 
     async def _distinctive(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
-        """Return those checksum `pairs` whose line has a reference that contains a digit or is unique in the file."""
+        """Return the (payment, reference) checksum `pairs` whose reference has a digit or is unique in the file."""
         tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
         async for _, payment, key, tag in self._lines():
             if tag in tags and (reference := normal_reference(payment.reference)):

@@ -49,13 +49,12 @@ CURRENCY: Final = internal_accounts.NO_CURRENCY
 # The length limits of the --run name and the file name, which are stored together in one transfer's reference.
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40
-# One request looks up this many runs of a file, or this many parts of a list that is stored in several records.
+# One request looks up this many runs (records of paying a file), or this many records of a stored list.
 _RUNS_PER_REQUEST: Final = 200
 # One request looks up this many payments, or writes this many records.
 ITEMS_PER_REQUEST: Final = 2000
 DAY_NS: Final = 24 * 3600 * 10**9
-# A file is compared for duplicates with the files of this many days, including today. This is less than a week, so that
-# weekly wages count as new payments.
+# Duplicates are sought in the files of this many days, today included. Under a week, so weekly wages count as new.
 RECENT_DAYS: Final = 6
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
@@ -128,8 +127,7 @@ class FileRun:
 
     @property
     def since(self) -> int:
-        """The ledger time from which payments with this run's ids count as its own. Earlier ones came from another
-        file.
+        """The ledger time before which a payment with one of this run's ids must have come from another file.
 
         It is 0 if the run continues an old release's work, because that release paid before the run was recorded.
         """
@@ -154,7 +152,6 @@ class FileRun:
 
     @property
     def text(self) -> str:
-        """The run encoded as the text of its register record."""
         ids = f"{self.has_ids:d}{self._key}"
         return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
 
@@ -206,7 +203,7 @@ def _line_ids(run: FileRun) -> Iterator[str]:
 
 
 def run_record(payment_id: str) -> str:
-    """Return the id of the record of the run that generated this payment id. For other ids the result is arbitrary."""
+    """Return the id of the register record for the file that generated `payment_id`. Arbitrary for any other id."""
     return _RUN + payment_id.rpartition(":")[0]
 
 
@@ -293,7 +290,7 @@ class FileRegister:
         return (is_missing_some and age_ns < DAY_NS // 2) or (run.name != "" and age_ns < DAY_NS // 24)
 
     async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[FileRun]:
-        """Look up the records with the ids `pointers`, and return the runs of the file named by the first that exists.
+        """Return a file's runs, finding the file by the first of the record ids `pointers` that exists in the ledger.
 
         `own` is a subset of `pointers`. Its missing records are remembered, so that `begin` creates them.
         """

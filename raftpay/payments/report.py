@@ -108,7 +108,6 @@ class RejectionReport:
         return self.path
 
     def close(self) -> None:
-        """Close the partial report, and leave it on disk."""
         if self._file is not None:
             # Ignore errors: closing flushes the buffer, which repeats any write error that was already noted.
             with contextlib.suppress(OSError):

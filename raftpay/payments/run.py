@@ -282,9 +282,8 @@ class PayRun:
             await self._end_message(self._message, client)
             return
         if run is not None:
-            # This command is a repeat if an earlier one got an answer for every line, and no rejected line has become
-            # payable since. `exists` results alone prove nothing, since resending a batch after a lost reply gives them
-            # too.
+            # This command is a repeat if an earlier one paid every line, or had every line answered and some are still
+            # rejected. `exists` alone proves nothing, since a batch that is resent after a lost reply gets it too.
             was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
             summary.is_repeat = was_through and not summary.created and not self._options.is_retry
             if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):

@@ -147,8 +147,6 @@ class SampleOptions:
 
 
 class SamplePaths(NamedTuple):
-    """The paths of the generated accounts file and payments file."""
-
     accounts: Path
     payments: Path
 
@@ -245,7 +243,6 @@ class SampleTown:
         return 100 * market.unit * (20 + 3 * each)
 
     def account_rows(self) -> Iterator[tuple[str, ...]]:
-        """Yield a CSV row for each account."""
         rng = random.Random(f"{self._options.seed} names")
         for market, members in self._groups:
             for number in sorted(number for kind in members.values() for number in kind):

@@ -36,7 +36,7 @@ class WorkerSetup(Struct, frozen=True, array_like=True):
     # What the batches contain: "payments", "accounts" or MESSAGE.
     noun: str
     addresses: list[str]
-    # `since`, `is_retry` and `may_differ` are the arguments of the same names for PaymentSubmitter.
+    # This field and the next two are passed on to PaymentSubmitter, which explains them.
     since: int = 0
     is_retry: bool = False
     # The path of the certificate for the cluster, or "" for none.

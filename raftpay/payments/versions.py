@@ -41,7 +41,7 @@ class FileVersion:
 class RunChoice:
     """The run that will pay a file, together with the runs of the file's earlier versions."""
 
-    # If this run is new and not yet recorded in the ledger, its `begun_at` is 0.
+    # The record of paying this version of the file. Its `begun_at` is 0 if it is not in the ledger yet.
     run: FileRun
     # The runs of the file's earlier versions, whose payments must not be made again.
     earlier: Sequence[FileRun] = ()
@@ -246,7 +246,7 @@ class EarlierPayments:
         return str(payment_id)
 
     def _same_place(self, before: int, content: bytes) -> int | None:
-        """Return the rowid of the earlier payment of which the line `content` may be an edited form, or None.
+        """Return the rowid of an earlier payment that may have been edited into the line `content`, or None.
 
         That payment is unmatched, was on line number `before`, and agrees in at least two of payer, payee and amount.
         """

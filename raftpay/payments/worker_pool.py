@@ -48,8 +48,6 @@ _RESULTS: Final = msgspec.msgpack.Decoder(bytes)
 
 
 class PoolEnding(Enum):
-    """The reason why a worker pool stopped."""
-
     DONE = auto()
     STOPPED = auto()
     NO_MAJORITY = auto()
@@ -176,7 +174,6 @@ class WorkerPool:
 
     @property
     def processes(self) -> Sequence[subprocess.Popen[bytes]]:
-        """The worker processes that are running now."""
         return [worker.process for worker in self._workers]
 
     def stop(self) -> None:

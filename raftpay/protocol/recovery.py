@@ -7,7 +7,8 @@ from msgspec import Struct
 # The range and default of the time for which a primary must be silent before its standby promotes itself. An idle
 # primary writes to its log only every ten seconds, and the minimum leaves room for an election on top of that.
 SILENCE_S_MIN: Final = 20.0
-# With a synchronous backup an idle cluster logs every two seconds, and a needless promotion loses nothing.
+# The minimum silence is shorter with a synchronous backup: an idle primary logs every two seconds, and a needless
+# promotion loses nothing.
 SYNCHRONOUS_SILENCE_S_MIN: Final = 6.0
 SILENCE_S_DEFAULT: Final = 60.0
 SILENCE_S_MAX: Final = 86_400.0

@@ -26,7 +26,7 @@ class RelayProgress(Struct):
     cursor: Word = ""
     # The ledger lineage that the endpoint last heard of. If the ledger's differs, the relay must announce a data loss.
     lineage: Word | None = None
-    # The `RelayOrders.replay_time` of the last order to resend events that the relay has carried out.
+    # Identifies the last order to resend events that the relay has carried out, by its `RelayOrders.replay_time`.
     replayed: Nanoseconds = 0
     # The time of the oldest event that the endpoint has not confirmed, or 0 if there is none.
     waiting_since: Nanoseconds = 0

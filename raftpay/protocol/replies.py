@@ -135,6 +135,7 @@ class ReturnedRecords(Struct, Generic[Record], array_like=True, frozen=True, gc=
     items: list[Record | list[str] | int | None]
 
 
-# With this suffix, before RECORDS_SUFFIX if both are used, a refusal does not use up its id. It needs an open loss.
+# Add this to a method's name, before any RECORDS_SUFFIX, so that a refused payment does not use up its id. It works
+# only while a data loss is open (replica/losses.py).
 REPEAT_SUFFIX: Final = "+repeat"
 REPEATABLE_METHODS: Final = ("create_transfers", "create_transactions")

@@ -36,7 +36,7 @@ Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 
 PAUSE_S_MAX: Final = 7 * 86_400
 WAIVER_REASON_LENGTH_MAX: Final = 200
-# The audit line that lists this many ids is still short enough to be replayed.
+# The most ids in one `SkippedIds` request, so that the audit event which lists them is short enough to be replayed.
 SKIPPED_PER_REQUEST_MAX: Final = 14
 PAUSE_REASON_LENGTH_MAX: Final = 80
 
@@ -227,20 +227,20 @@ class Pause(Request, frozen=True):
 
 
 class ClosedLoss(Request, frozen=True):
-    """Closes the loss of the cluster with this bootstrap id, because everything that it had is back or skipped."""
+    """Marks the data loss of the cluster `bootstrap_id` as reconciled: all lost requests are back or were skipped."""
 
     bootstrap_id: Unsigned
 
 
 class WaivedLoss(Request, frozen=True):
-    """Closes the loss of the cluster with this bootstrap id, although payments may still be missing."""
+    """Closes the data loss of the cluster `bootstrap_id` without reconciling it, so payments may still be missing."""
 
     bootstrap_id: Unsigned
     reason: Annotated[str, Meta(min_length=1, max_length=WAIVER_REASON_LENGTH_MAX)]
 
 
 class SkippedIds(Request, frozen=True):
-    """Names lost requests that are to stay out. A final * matches any suffix."""
+    """Lists the ids of lost requests that `raftpay reconcile` must skip. A final * in an id matches any suffix."""
 
     bootstrap_id: Unsigned
     ids: Annotated[

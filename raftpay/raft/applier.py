@@ -1,7 +1,7 @@
 """Applies committed entries to the state machine in order, and returns the results to their proposers.
 
-The engine has it work in short slices, so that messages and heartbeats are handled in between. A slice also ends at an
-entry that the state machine is still preparing, or that the gate holds back (release_gate.py).
+It applies a few entries at a time (a slice), so that messages and heartbeats are handled in between. A slice also ends
+at an entry that the state machine is still preparing, or that waits for the synchronous backup (release_gate.py).
 """
 
 from collections.abc import Callable
@@ -27,9 +27,9 @@ class Applier:
         apply: Callable[[int, bytes], object],
     ) -> None:
         self._log, self._state, self._gate, self.prepare, self.apply = log, state, gate, prepare, apply
-        # The commit index at the last slice. Entries up to it are applied without waiting for a tick.
+        # The commit index when `advance` last ran. Entries up to this index are applied without waiting for a tick.
         self.due_index = 0
-        # True while the state machine is preparing the next entry. Each slice continues the preparation.
+        # True while the state machine is preparing the next entry, which can take several calls of `advance`.
         self._is_preparing = False
         # True while the state machine waits for background work, such as a disk read. Nothing is applied then.
         self.is_paused = False

@@ -64,7 +64,7 @@ class Bootstrapper:
         if name != expected[0]:
             raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
         hellos = {**self._membership.hellos, name: self._membership.hello(name)}
-        # A bootstrap id also proves that the cluster exists, because an empty node copies it from a node with data.
+        # A node with a bootstrap id proves that the cluster exists, even if it is empty: it got the id from a peer.
         initialized = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
         if initialized:
             raise MembershipError(

@@ -232,7 +232,6 @@ def updated_from_hellos(members: Members, met: Mapping[str, Hello]) -> Members |
 
 
 def with_voter(members: Members, name: str) -> Members:
-    """Return the configuration with the named learner promoted to voter."""
     return {**members, name: replace(members[name], is_voter=True)}
 
 

@@ -139,7 +139,7 @@ class ClusterClock:
     def is_off(self, name: str) -> bool:
         """Return whether the member's clock is known to differ from the cluster's time by more than `reach_ns`."""
         if name == self._name and self._agreed is not None:
-            # Skip computing the peers' offsets, because a leader checks its own clock on every tick.
+            # Check our own clock directly. A leader asks on every tick, and need not compute the peers' offsets.
             return abs(self.wall_ns() - self._steady_ns() - self._agreed) > self.reach_ns
         return abs(self.offsets_ns().get(name, 0)) > self.reach_ns
 
@@ -254,7 +254,7 @@ class DivergenceDetector:
 
     @property
     def has_last_disputed_copy(self) -> bool:
-        """Return whether the digests are disputed, and every other member that reported one has since lost its disk."""
+        """Return whether the ledger digests are in dispute, and all other disputing members have lost their disks."""
         return self._dispute is not None and set(self._dispute.names) <= {self._name, *self._dispute.replaced}
 
     @property

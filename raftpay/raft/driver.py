@@ -18,7 +18,7 @@ logger = logging.getLogger("raftpay.raft")
 
 
 class FsyncRunner(Protocol):
-    """Runs fsyncs off the event loop: SyncThread, or a simulated one."""
+    """Runs the journal's fsyncs off the event loop. `SyncThread` and the simulator implement this."""
 
     def submit(self, job: SyncJob) -> None: ...
 

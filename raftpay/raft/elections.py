@@ -78,7 +78,7 @@ class Elections:
         return BUSY_TIMEOUT_FACTOR * self._timeouts.election_timeout_max_s if is_busy else 0.0
 
     def note_busy(self, *, is_busy: bool) -> None:
-        """Extend the election deadline when the leader says that it is busy, and take that back when it is not."""
+        """Delay this follower's next election while its leader reports being busy, and undo the delay afterwards."""
         grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
         self.deadline_s += self._grace_s - grace_s
 
@@ -142,7 +142,7 @@ class Elections:
             self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
 
     def is_followed_by(self, peer: str, term: int) -> bool:
-        """Return whether a peer's reply is meant for this leader in this term. If so, record the contact."""
+        """Return whether this node leads, and `peer` has replied in the current term. If so, record the contact."""
         state, membership = self._state, self._membership
         if not membership.is_member(peer):
             return False  # A removed node must not depose a leader (Raft thesis 4.2.3).
@@ -218,7 +218,7 @@ class Elections:
         self._events.note_once("refusal", f"refuses {peer} a pre-vote: {why}")
 
     def _objection(self, peer: str, message: PreVote | RequestVote) -> str:
-        """Describe why this node has not supported a candidate, for the log."""
+        """Return the reason for refusing a candidate's vote or pre-vote request, as text for a log line."""
         journal, voted_for = self._log.journal, self._log.hard_state.voted_for
         if (message.last_log_term, message.last_log_index) < (journal.last_term, journal.last_index):
             return f"the log of {peer} is behind"

@@ -58,7 +58,7 @@ from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
-# This many bytes of log can be applied in a few milliseconds.
+# A backlog of this many bytes of log entries counts as small, because it can be applied in a few milliseconds.
 SMALL_BACKLOG_BYTES: Final = 64 * 1024
 
 
@@ -127,7 +127,7 @@ class Engine:
         self._invariants = NodeInvariants(options.name, log, self.state, self.replication)
 
     def start(self, host: RaftHost) -> None:
-        """Give the engine its host. Call this before the first event."""
+        """Connect the engine to the server that runs it. Call this before the first message or tick."""
         self._host = host
         self.spares.start(host)
         self.gate.start(host)
@@ -197,7 +197,7 @@ class Engine:
 
     def hello(self, receiver: str) -> Hello:
         """Return the hello with which this node introduces itself to a peer."""
-        # Record what the peer has acknowledged now. If it lost power, we never saw its old connection close.
+        # The hello says what the peer has acknowledged. Update that now: a peer that lost power never disconnected.
         self.replication.record_watermarks()
         return self.membership.hello(receiver)
 
@@ -262,12 +262,13 @@ class Engine:
         self._advance_reads()
         self._invariants.check_state()  # Check now, so that a broken state is never saved in a snapshot.
         divergence, snapshots = self.cross_checks.divergence, self.snapshots
-        # Do not snapshot a state that may have diverged, unless no other copy is left. Loading validates a snapshot.
+        # Snapshot a possibly diverged ledger only if it is the last copy, and a gap in the log would prevent a restart.
+        # That is safe, because a snapshot is validated when it is loaded.
         if snapshots is not None and (
             not divergence.may_have_diverged or (divergence.has_last_disputed_copy and snapshots.has_gap)
         ):
             if self.gate.has_ended and self.gate.passed_index > snapshots.index:
-                # Otherwise a restart would need releases for old entries, from a backup target that may be gone.
+                # Take a snapshot, or a restart would wait for a synchronous backup target that may be gone.
                 snapshots.is_wanted = True
             snapshots.tick(self.applied_index, now())
 
@@ -329,7 +330,7 @@ class Engine:
                 self._host.request_release()
 
     def release(self, index: int) -> None:
-        """Let this leader apply the committed entries up to `index`, which the gate holds back."""
+        """Let this leader apply the committed entries up to `index`, which were waiting for the synchronous backup."""
         assert index <= self.state.commit_index, f"entry {index} is released, but not committed"
         self.gate.released_index = max(self.gate.released_index, index)
 
@@ -387,7 +388,7 @@ class Engine:
             done(NotLeaderError(self.leader))
 
     def _confirm_read(self, confirmed: Callable[[int], None]) -> None:
-        # No node has applied an entry that a ready leader holds back, so a read need not wait for it.
+        # Reads skip committed entries that still wait for the synchronous backup, because no node has applied those.
         read_index = self.applied_index if self.gate.is_holding else self.commit_index
         self.reads.confirm(self.replication.begin_round(), read_index, confirmed)
         self._send_heartbeats(self.replication.connected())
@@ -474,7 +475,7 @@ class Engine:
             self.membership.watermarks.note(peer, index=message.held_index)
             self._commit_to(self.follower_log.committed(message.commit_index))
             if self.gate.is_holding:
-                self._send(peer, Applied(self.applied_index))  # This makes the leader tell how far it has applied.
+                self._send(peer, Applied(self.applied_index))  # Ask the leader how far it has applied.
         self._send(
             peer, HeartbeatReply(self.term, message.round, message.sent_us, self.cross_checks.to_leader(), self.is_full)
         )
@@ -490,7 +491,7 @@ class Engine:
             progress.heard_s = now()
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
             self.full_disks.on_report(peer, is_full=reply.is_full)
-            if reply.sent_us:  # This is 0 in a keep-alive, which answers no heartbeat and so measures no round trip.
+            if reply.sent_us:  # A keep-alive has no send time, so it gives no round trip.
                 self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
                 self.cross_checks.from_follower(peer, reply)
 

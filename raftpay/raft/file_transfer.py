@@ -28,7 +28,7 @@ WINDOW_BYTES: Final = 4 << 20
 TIMEOUT_S: Final = 5.0
 # The most requests that are queued for one peer. Beyond that, the oldest are dropped.
 WAITING_MAX: Final = 4096
-# The rate limit lets a sender make up for this much idle time, because chunks are sent in bursts.
+# After a pause, a sender may exceed its rate limit by this many seconds' worth of bytes, as chunks go out in bursts.
 CATCH_UP_S: Final = 0.05
 _ENTRY: Final = re.compile(r"entry/([0-9]+)-([0-9]+)")
 

@@ -35,7 +35,7 @@ _WRONG_CLOCK_MIN_S: Final = 0.5
 # most once in _PREFERRED_EVERY_S, because the preferred node probably gave up leadership for a reason.
 _HEALTHY_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
-# A follower may lag by this many entries and still count as current, because under load some are always in flight.
+# A follower that lags by up to this many entries counts as up to date, because under load some are always in flight.
 _LACKING_MAX: Final = 16
 # A handover's timeout allows this many round trips: for the last entries, a new measurement, and the election.
 _ROUND_TRIPS: Final = 3
@@ -69,7 +69,6 @@ class Handover:
         # The node that was last asked to take over, and the earliest time for the next request.
         self._asked, self._next_s = "", float("-inf")
         self._pending_until_s = float("-inf")
-        # True if this node was the leader at the last tick.
         self._is_leading = False
         # The latest time at which this leader's clock was right, and the latest at which the members' ledgers agreed.
         self._clock_right_s = self._undisputed_s = now()
@@ -141,7 +140,7 @@ class Handover:
         return self._engine.leader not in (None, self._engine.options.name)
 
     def cannot_serve(self, why: str) -> None:
-        """Ask another node to lead, because this one refuses writes for a reason that others may not have."""
+        """Ask another node to lead, because this leader cannot accept writes. `why` is the reason to log."""
         disks = self._engine.full_disks
         if not disks.blocking or disks.has_majority_with_space:
             self._ask(why, [name for name in self._successors(0) if name not in disks.followers], _CANNOT_SERVE_EVERY_S)
@@ -189,7 +188,7 @@ class Handover:
         if not engine.cross_checks.divergence.dispute:
             self._undisputed_s = now()
         elif now() - self._undisputed_s >= _DISPUTE_EVERY_S:
-            # Do not require the log to be committed, as `_successors` does: a commit may need the empty members.
+            # Pick any voter with the whole log, even if uncommitted: a commit may need members that are still empty.
             connected = [name for name in engine.membership.other_voters if name in engine.state.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
             self._ask("this node's ledger may have diverged", level, _DISPUTE_EVERY_S)

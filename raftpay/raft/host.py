@@ -23,13 +23,13 @@ class RaftHost(Protocol):
         """
 
     def has_peer_seen_target(self, peer: str) -> bool:
-        """Return what `has_seen_target` returns on the peer, or True if the cluster has no backup."""
+        """Return whether the peer has checked the backup target for a takeover. True if the cluster has no backup."""
 
     def is_automation_paused(self) -> bool:
         """Return whether an operator has paused automatic steps, such as the replacement of a voter by a spare."""
 
     def needs_release(self) -> bool:
-        """Return whether the entry after the last applied one must be released before it is applied."""
+        """Return whether the next entry must reach the synchronous backup before it is applied."""
 
     def request_release(self) -> None:
-        """Note that committed entries wait for `RaftNode.release`. This must not call the engine."""
+        """Ask the server to back up the committed entries and call `RaftNode.release`. Must not call the engine."""

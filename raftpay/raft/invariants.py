@@ -31,7 +31,7 @@ class NodeInvariants:
     # ---- after an event
 
     def check_state(self) -> None:
-        """Check the engine's state, and compare it with the state at the previous call."""
+        """Check that the term, vote and indexes are consistent, and have not gone back since the previous call."""
         self._check_term()
         self._check_indexes()
         if self._state.role == LEADER:
@@ -98,7 +98,7 @@ class NodeInvariants:
             )
 
     def check_commit(self, index: int) -> None:
-        """Check a new commit index. A leader commits only up to an entry of its own term (Raft paper 5.4.2)."""
+        """Check that entry `index` exists and, on a leader, is from the current term (Raft paper 5.4.2)."""
         journal, state = self._journal, self._state
         assert index <= journal.last_index, f"entry {index} is committed, but the log ends at {journal.last_index}"
         assert state.role != LEADER or journal.term_at(index) == state.term, (

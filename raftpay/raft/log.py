@@ -136,7 +136,7 @@ class RaftLog:
         return 1
 
     def setRaftCommitIndex(self, commit_index: int) -> None:
-        """Do nothing, because the commit index is deliberately not stored: see `getRaftCommitIndex`."""
+        """Do nothing. A stored commit index could be ahead of a log that lost its last entries."""
 
     def onOneSecondTimer(self) -> None:
         """Do nothing. PySyncObj would write its metadata here, but our hard state is saved whenever it changes."""
@@ -183,7 +183,7 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
     try:
         become = machine.load(snapshots.chunks(info))
     except CorruptionError as error:
-        # Name the missing files in the error. They are not checked before loading, which may not need all of them.
+        # Name the missing history files in the error. Checking them earlier is wrong, as loading may not need them all.
         files = expand_file_lists(snapshots.disk, info.header.files)
         lacking = [file.name for file, is_here in files if not is_here]
         if not lacking:

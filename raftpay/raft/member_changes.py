@@ -158,7 +158,7 @@ class MemberChanges:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
         changed = updated_from_hellos(members, met)
         if changed is not None:
-            # Propose this only if it can commit. Stuck in the log, it would keep a member's old disk from voting.
+            # Propose a member's new disk or version only if it can commit. Stuck, it would bar the old disk's vote.
             return self._if_committable(changed)
         for name, member in members.items():
             if member.is_voter or member.incarnation == 0 or name not in self._membership.heard:

@@ -70,7 +70,6 @@ class Membership:
         self._name = options.name
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
-        # The latest hello of each peer.
         self.hellos: dict[str, Hello] = {}
         # The peers that have an open connection to this node.
         self.heard: set[str] = set()
@@ -189,7 +188,7 @@ class Membership:
         voting = voters(self.members)
         self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
-            # Spares need this version. A node of an older release then stops, and cannot mistake a spare for a learner.
+            # With spares, raise the command version, so that an older release stops and cannot take one for a learner.
             self.command_version = max(self.command_version, SPARES_VERSION)
         earlier = map(configurations.version_of, self._log.configurations.since(0))
         self._reached_version = max([self.command_version, *earlier])
@@ -237,7 +236,7 @@ class Membership:
         return self._voters_count > 0 and count > self._voters_count // 2
 
     def reached_by_majority(self, own: int, others: Iterable[tuple[str, int]]) -> int:
-        """Return the highest value that a majority of the voters has reached, given our own value and the peers'."""
+        """Return the highest number, such as a log index, that a majority has reached. `others` has the peers'."""
         reached = [own] if self._counts_self else []
         for name, number in others:
             if name in self._counted:

@@ -240,9 +240,9 @@ class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):
 
 
 class Applied(Struct, frozen=True, array_like=True, tag=22):
-    """Tells a peer that the sender has applied the entries up to `index`, so that they need no release there.
+    """Tells a peer that the sender has applied the entries up to `index`, so the peer may apply them too.
 
-    It is sent only in a cluster whose entries have needed a release (release_gate.py), where every member knows it.
+    It is sent only in a cluster that has used a synchronous backup (release_gate.py), whose members can all decode it.
     """
 
     index: Count
@@ -343,7 +343,6 @@ def priority_of(message: Message) -> FramePriority:
 
 
 def encode(message: Message) -> bytes:
-    """Return the message as the payload of a frame."""
     return _encoder.encode(message)
 
 

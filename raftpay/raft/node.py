@@ -299,7 +299,6 @@ class RaftNode:
         return self._engine.membership.holders
 
     def addresses(self) -> dict[str, str]:
-        """Return the peer address of each other member."""
         return self._engine.membership.addresses(self._engine.commit_index)
 
     def peers(self) -> list[PeerStatus]:
@@ -315,7 +314,6 @@ class RaftNode:
 
     @property
     def cross_checks(self) -> CrossChecks:
-        """Return the object that compares the members' clocks and ledger digests."""
         return self._engine.cross_checks
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -462,7 +460,7 @@ class RaftNode:
         return lambda: self._driver.call(self._engine.applier.resume)
 
     def release(self, index: int) -> None:
-        """Let this leader apply the committed entries up to `index` (see release_gate.py)."""
+        """Let this leader apply the committed entries up to `index`, which were waiting for the synchronous backup."""
         self._driver.call(self._engine.release, index)
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
@@ -491,7 +489,7 @@ class RaftNode:
                 await self._driver.until(lambda: not (snapshots.is_writing or snapshots.is_due(now())))
 
     def _successors(self, lacking_max: int) -> list[str]:
-        """Return the connected voters at most `lacking_max` entries behind, or [] if the commit index lags more."""
+        """Return the connected voters within `lacking_max` entries of our log's end, or [] if more are uncommitted."""
         index = self.last_index - lacking_max
         if self._engine.commit_index < index:
             return []

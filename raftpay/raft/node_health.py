@@ -84,7 +84,7 @@ class HealthMonitor:
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
         # The round trips of pings and heartbeats to each peer, including the time spent in both processes.
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
-        # `_reported` has each peer's latest (arrival time, statistics), `_answers` its recent (arrival, round trip).
+        # By peer: the latest health report in `_reported`, recent ping round trips in `_answers`, with arrival times.
         self._reported: dict[str, tuple[float, HealthStats]] = {}
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
@@ -92,7 +92,6 @@ class HealthMonitor:
         self._ping_count = 0
 
     def start(self, host: RaftHost) -> None:
-        """Start measuring. The caller must call `tick` regularly from now on."""
         self._host = host
         self._ticked_s, self._used_s = now(), self._cpu_s()
         self._ping_due_s = self._ticked_s + PING_EVERY_S

@@ -36,7 +36,7 @@ class ProgressWatch:
         # The peers that were logged as lost: `_unconnected` have no connection, and `_silent` do not answer the leader.
         self._unconnected: set[str] = set()
         self._silent: set[str] = set()
-        # The leader's commit index as of the time `_goal_s`. Once it is applied here, the newest one takes its place.
+        # To measure lag, note the leader's commit index and the time. Both are renewed once that index is applied here.
         self._goal, self._goal_s = 0, 0.0
         # When the current catch-up began, or None if this node is not catching up.
         self._catch_up_s: float | None = None
@@ -89,7 +89,7 @@ class ProgressWatch:
 
     def _look_at_own_lag(self, commit_index: int, now_s: float) -> None:
         if self._state.applied_index >= self._goal:
-            # This node has caught up if nothing is left to apply, or if the index that it just reached was recent.
+            # This node has caught up if nothing is left to apply, or if it lags the leader by less than _BEHIND_S.
             is_current = self._state.applied_index >= commit_index or now_s - self._goal_s < _BEHIND_S
             if self._catch_up_s is not None and is_current:
                 self._events.note("caught_up", f"has caught up after {now_s - self._catch_up_s:.2f} s")

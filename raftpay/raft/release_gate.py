@@ -15,28 +15,28 @@ from raftpay.raft.timing import now
 
 
 class ReleaseGate:
-    """Decides for the applier whether the next committed entry may be applied."""
+    """Holds back committed entries until they are released, meaning that the synchronous backup has them."""
 
     _host: RaftHost
 
     def __init__(self, state: RaftState) -> None:
         self._state = state
-        # The host has released the entries up to this index, in this node's present leadership.
+        # Since this node became leader, the synchronous backup has confirmed the entries up to this index.
         self.released_index = 0
         # Some node is known to have applied the entries up to this index.
         self._applied_elsewhere = 0
-        # The last entry that needed a release and got one, or 0 if there was none since this node started.
+        # The last entry that was let through under a synchronous backup, or 0 if none was since this node started.
         self.passed_index = 0
-        # The entry that was last held, and since when.
+        # The index of the latest entry that had to wait for the synchronous backup, and when its wait began.
         self._held_index, self._held_since_s = 0, 0.0
 
     def start(self, host: RaftHost) -> None:
         self._host = host
 
     def admits(self, index: int) -> bool:
-        """Return whether the entry after the last applied one may be applied now. If not, ask the host for it."""
+        """Return whether the next entry, `index`, may be applied now. If not, ask the server to back it up."""
         if not self._host.needs_release():
-            # A release ends with the mode, because the mode may begin again with another backup target.
+            # The backup is not synchronous. Forget what it confirmed, as it may resume with another backup target.
             self.released_index = 0
             return True
         if index <= self._open_index:
@@ -56,23 +56,23 @@ class ReleaseGate:
 
     @property
     def is_holding(self) -> bool:
-        """Return whether the next entry is committed, and waits for its release."""
+        """Return whether the next entry is committed, but must wait for the synchronous backup to be applied."""
         state = self._state
         is_due = state.applied_index < state.commit_index
         return is_due and self._host.needs_release() and state.applied_index >= self._open_index
 
     @property
     def held_s(self) -> float:
-        """Return how long the next entry has waited for its release, or 0 if it does not wait."""
+        """Return how long the next entry has waited for the synchronous backup, or 0 if it is not waiting."""
         is_held = self._held_index == self._state.applied_index + 1 and self.is_holding
         return now() - self._held_since_s if is_held else 0.0
 
     @property
     def was_used(self) -> bool:
-        """Return whether this node or a peer has needed a release, so that followers must be told what is applied."""
+        """Return whether a synchronous backup has been in use, so that followers must be told what is applied."""
         return bool(self.passed_index or self._applied_elsewhere)
 
     @property
     def has_ended(self) -> bool:
-        """Return whether an entry has needed a release earlier, but the next one does not."""
+        """Return whether the backup was synchronous earlier in this run of the node, but no longer is."""
         return self.passed_index > 0 and not self._host.needs_release()

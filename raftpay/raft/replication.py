@@ -113,12 +113,10 @@ class Replication:
     # ---- the followers
 
     def begin(self) -> None:
-        """Start tracking the followers, because this node has become the leader."""
         self.begin_round()
         self.members_changed()
 
     def end(self) -> None:
-        """Stop tracking the followers, because this node is not the leader."""
         self.record_watermarks()
         self.followers, self._latest = {}, None
 

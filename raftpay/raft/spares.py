@@ -26,7 +26,7 @@ from raftpay.raft.replication import FollowerProgress
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
 _CHECKS_PER_LAG: Final = 10
-# A spare is reported as unusable only after it has been so for this long, so that restarting it raises no alarm.
+# A spare must be unusable for this long before that is reported, so that restarting a spare raises no alarm.
 _REPORT_AFTER_S: Final = 30.0
 
 

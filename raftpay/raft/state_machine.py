@@ -50,10 +50,7 @@ class StateMachine(EntryConsumer, Protocol):
         ...
 
     def take_in(self, *, waits: bool = True) -> Steps:
-        """Register the history files that were fetched from peers. This runs off the event loop.
-
-        With `waits=False`, some files can be left for a later call.
-        """
+        """Register the history files fetched from peers, off the event loop. `waits=False` may leave some for later."""
         ...
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:

@@ -29,7 +29,7 @@ from raftpay.wire.sockets import Listener, SendBuffer, dial, listen
 logger = logging.getLogger("raftpay.raft")
 
 HELLO_TIMEOUT_S: Final = 3.0
-# A connection attempt is restarted only once it is this old. Otherwise two nodes could keep restarting each other's.
+# A connection attempt is restarted only at this age, or two nodes could keep making each other restart their attempts.
 STALE_DIAL_S: Final = 1.0
 # A connection may buffer at most this many bytes before its hello is accepted.
 HELLO_BYTES_MAX: Final = 4096
@@ -179,7 +179,8 @@ class _Connection(asyncio.Protocol):
     def send(self, priority: FramePriority, frames: Sequence[bytes]) -> int:
         """Queue a message's frames by priority and write what the socket takes. Return the bytes still queued."""
         assert self.transport is not None
-        if len(frames) == 1 and not self._is_full:  # Nothing is queued while the send buffer has room.
+        # Write a single frame directly. The queue is always empty while the send buffer has room.
+        if len(frames) == 1 and not self._is_full:
             self.transport.write(frames[0])
         else:
             self._outbox.put(priority, frames)

@@ -11,7 +11,7 @@ from typing import Final
 from raftpay.ledger import AuditEvent, SetSetting
 
 MODE_KEY: Final = "backup/synchronous"
-# A node of an older command version would apply entries without waiting for the backup target.
+# Synchronous backups need this command version. Older nodes would apply entries without waiting for the backup target.
 SYNCHRONOUS_VERSION: Final = 6
 
 

@@ -17,8 +17,8 @@ from raftpay.ledger import Loss
 from raftpay.ledger.change_feed import LedgerPosition, Lineages
 from raftpay.storage.entry_types import REGULAR
 
-# The first byte of an entry that changes the epoch, and of one that a standby copied from its primary. In other entries
-# this byte is the command version, so a release without epochs sees an unknown version and stops.
+# The first bytes of two special entries: an epoch change, and an entry that a standby copied from its primary. Other
+# entries begin with their command version, so a release without epochs sees an unknown version and stops.
 _EPOCH_CHANGE: Final = b"\xf0"
 _FOLLOWED: Final = b"\xf1"
 # An entry that a standby copies from its primary begins with its original log index, in this many bytes.
@@ -50,7 +50,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     # The position up to which this ledger has the same events as the one it was restored from (since command version
     # 5). It is None if unknown, and in a test copy. Cursors from the original ledger are then not valid here.
     fork: LedgerPosition | None = None
-    # True if the ledger was opened with command version 6 or later, so a loss at its beginning is tracked (losses.py).
+    # True if a data loss at this epoch's start stays open until reconciled or waived (since command version 6).
     tracks_loss: bool = False
 
     def restored(
@@ -87,7 +87,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
         """Return the stretches of history between data losses (lineages) whose change cursors are still valid."""
         line = self.line
-        # Cursors name their lineage. All new ledgers have lineage 0, so name that one by its cluster's bootstrap id.
+        # Change feed cursors name their lineage. Every new ledger has lineage 0, so use its bootstrap id as the name.
         known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else bootstrap_id):x}")
         for before, epoch in pairwise(line):
             name, fork = f"{epoch.lineage:x}", epoch.fork
@@ -108,7 +108,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         return own == theirs
 
     def lost_since(self, lineage: int) -> int | None:
-        """Return the time after which payments made under `lineage` may be lost, or None if it is no ancestor."""
+        """Return the time after which payments of the earlier `lineage` may be lost. None if it is not our ancestor."""
         epoch, times = self, list[int]()
         while epoch.lineage != lineage:
             if epoch.origin is None:

@@ -19,7 +19,7 @@ from raftpay.ledger import AuditEvent, SetSetting
 from raftpay.protocol.recovery import LossInfo, LossState
 from raftpay.replica.epochs import Epoch
 
-# The skipped ids are a kind of setting of their own, so that they cannot use up the room for closing a loss.
+# Key prefixes in the ledger's settings. Skipped ids have their own, so they cannot use up the room for closing a loss.
 _CLOSED: Final = "loss/"
 _SKIPPED: Final = "loss-skipped/"
 
@@ -31,9 +31,9 @@ class _Closing(Struct, frozen=True):
 
 
 def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
-    """Return all losses in the history of this ledger, oldest first, without their skipped ids."""
+    """Return the recoveries that may have lost payments of this ledger, oldest first, without their skipped ids."""
     losses = list[LossInfo]()
-    # These describe the last cluster that took payments. A standby or a restore that was never opened lost nothing.
+    # Track the last cluster that took payments. Standbys and restores that were never opened had none to lose.
     lost_id, lineage, was_live = 0, epoch.line[0].lineage, False
     for one in epoch.line:
         lost_id, was_live = one.origin_id if was_live else lost_id, one.is_open or one.successor != 0
@@ -56,13 +56,13 @@ def with_skipped(loss: LossInfo, settings: Mapping[str, bytes]) -> LossInfo:
 
 
 def closing_event(by: str, bootstrap_id: int, state: LossState, reason: str) -> AuditEvent:
-    """Return the audit event that closes a loss as reconciled or waived."""
+    """Return the audit event that marks the data loss of the cluster `bootstrap_id` as reconciled or waived."""
     what = f"{'waive' if state == 'waived' else 'close'}_loss {bootstrap_id:x} {reason}".rstrip()
     return AuditEvent(by, what, SetSetting(f"{_CLOSED}{bootstrap_id:x}", msgpack.encode(_Closing(state, by, reason))))
 
 
 def skipping_event(by: str, bootstrap_id: int, ids: Sequence[str]) -> AuditEvent:
-    """Return the audit event that records these ids as skipped. Applying it twice records them only once."""
+    """Return the audit event that makes `raftpay reconcile` skip these ids. Applying it twice changes nothing more."""
     value = msgpack.encode(ids)
     key = f"{_SKIPPED}{bootstrap_id:x}/{blake2b(value, digest_size=12).hexdigest()}"
     return AuditEvent(by, f"skip_lost {bootstrap_id:x} {' '.join(ids)}", SetSetting(key, value))

@@ -55,7 +55,7 @@ class ReplayResult:
     made_at: dict[int, int] = field(default_factory=dict)
     # The number of sealed segments whose closing balances were compared with the replayed ledger.
     compared: int = 0
-    # The term of the entry at which nodes are compared, and the ledger's digest after it. None if it was not replayed.
+    # The term of the entry chosen for comparing nodes, and the ledger's digest after that entry. None if not replayed.
     common: tuple[int, str] | None = None
 
     @property
@@ -63,7 +63,7 @@ class ReplayResult:
         return max(self.snapshot_index, self.first_index + len(self.terms) - 1)
 
     def unsealed(self, sealed: int) -> Iterator[SegmentColumns]:
-        """Yield the segments that are not sealed yet, including the incomplete one. `sealed` counts the sealed ones."""
+        """Yield the history segments not yet on disk, even the incomplete one. `sealed` counts those on disk."""
         if self.ledger is not None:
             for segment in (*self.ledger.segments(), self.ledger.open_segment()):
                 if segment.number >= sealed:

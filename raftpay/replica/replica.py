@@ -45,7 +45,6 @@ class JobRunner:
 
     def __init__(self, runner: StepRunner) -> None:
         self._runner = runner
-        # How many jobs have been started.
         self.count = 0
 
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
@@ -59,7 +58,6 @@ class JobRunner:
         self._runner.submit(job.steps, done)
 
     async def stop(self) -> None:
-        """Stop the thread, and wait until it has ended."""
         await asyncio.to_thread(self._runner.stop)
 
 
@@ -117,8 +115,8 @@ class Replica:
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)
-            # Open the term and vote first. Their loss shows only while the journal has entries, and loading the
-            # snapshot below may empty the journal.
+            # Open the hard state first. A lost hard state is detected only while the journal has entries, and loading
+            # the snapshot below may empty the journal.
             self.hard_state = parts.hard_state(disk, cluster_id)
             self.snapshots = parts.snapshots(disk, cluster_id)
             self.archive = self._open_archive()

@@ -46,8 +46,6 @@ _SYNC_POLL_S: Final = 0.01
 
 @dataclass(frozen=True, slots=True)
 class ScrubParts:
-    """Bundles the parts of a node that the scrubber reads and repairs."""
-
     journal: Journal
     raft: RaftNode
     archive: Archive
@@ -191,7 +189,7 @@ class JournalItem:
             but.append(peer)
 
     def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
-        """Return whether the journal still has the entries in `run`, with the same terms as when they were scrubbed."""
+        """Return whether the journal still has the entries at the indexes in `run`, with the terms that we read."""
         journal, first = self.parts.journal, reading.header.first_index
         return (
             self.is_current()
@@ -313,7 +311,7 @@ class DerivedItem:
 
 logger = logging.getLogger("raftpay.node")
 
-# The first pass is delayed this long, because a starting node has enough to read already.
+# The first scrub of the disk is delayed this long, because a starting node has enough to read already.
 _FIRST_S: Final = 60.0
 _BETWEEN_S: Final = 1.0
 

@@ -20,13 +20,13 @@ from raftpay.storage.journal_format import without_advice
 logger = logging.getLogger("raftpay.node")
 
 _RETRY_S: Final = 5.0
-# With more unsealed segments than this, writes are throttled by a delay that grows with each further segment.
+# If more history segments than this wait to be written to disk, writes are delayed, the more so the more are waiting.
 _UNSEALED_MAX: Final = 1.4
 _DISTANCE_S_PER_SEGMENT: Final = 0.25
-# The longest delay between two blocks of 4,096 rows. So about 27,000 rows a second pass even if sealing hangs.
+# The longest delay after each block of 4,096 history rows. So about 27,000 rows a second pass even if sealing hangs.
 _DISTANCE_S_MAX: Final = 0.15
-# A node stops applying entries while its unsealed rows have more metadata than this. A leader limits writes before it
-# gets that far (server/write_queue.py).
+# A node stops applying entries while its history rows in memory have more metadata than this. A leader limits writes
+# before it gets that far (server/write_queue.py).
 _METADATA_BYTES_MAX: Final = 116 << 20
 
 

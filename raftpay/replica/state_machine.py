@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 _DONE: Final = object()
 _SECOND: Final = 10**9
-# How many digests are kept in `samples`, at most one per second. The backup stores them with the log entries that it
-# uploads, so they must reach back over even a long block of entries.
+# How many ledger digests are kept in `samples`, at most one per second. The backup uploads digests together with their
+# log entries, so the digests must reach back as far as the longest upload does.
 _SAMPLES_MAX: Final = 3600
 _FIRST_EPOCH: Final = Epoch()
 # A replica's snapshot begins with this mark, the length of the encoded epoch, and that epoch. The ledger's snapshot
@@ -72,7 +72,7 @@ class MachineHost(Protocol):
     """What the state machine needs from the running node. `Replica` implements this."""
 
     def try_pause_for_sealing(self) -> bool:
-        """Pause applying if unsealed rows take too much memory, and return whether it paused."""
+        """Pause applying entries if history not yet written to disk takes too much memory. Return whether paused."""
 
     def run_disk_job(self, job: DiskJob) -> None:
         """Run `job`, a disk read that the next entry needs, in the background. Pause applying until it is done."""
@@ -109,7 +109,6 @@ class LedgerStateMachine:
         self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
 
     def join(self, host: MachineHost) -> None:
-        """Make this the state machine of a running node."""
         self._host = host
 
     @property
@@ -120,7 +119,7 @@ class LedgerStateMachine:
 
     @property
     def origin_synchronous_term(self) -> int:
-        """Return the same for the cluster that this ledger was restored from or follows, as of its last entry here."""
+        """Return the term in which the source cluster of this restore or standby made its backup synchronous, or 0."""
         origin = self.epoch.origin
         return 0 if origin is None else synchronous_term(self._ledger.settings, origin.number)
 

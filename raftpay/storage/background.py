@@ -110,7 +110,7 @@ async def pause(seconds: float) -> None:
 
 
 class _CountedFile:
-    """Wraps a file, and counts the bytes that are read from it for the rate limit."""
+    """Wraps a file, and counts the bytes read from it towards the scrubbing rate limit."""
 
     def __init__(self, background: BackgroundWorker, file: DiskFile) -> None:
         self._background, self._file = background, file

@@ -38,7 +38,7 @@ from raftpay.storage.ownership import inherit_owner_below, make_folders, open_or
 FORMAT_VERSION = 1
 IDENTITY_NAME = "identity"
 LOCK_NAME = "lock"
-# A data directory with only these names counts as empty. An interrupted first start or the file system leaves them.
+# A data directory with only these files counts as empty. They come from an interrupted first start or the file system.
 _HARMLESS_NAMES = {LOCK_NAME, temporary_name(IDENTITY_NAME), "lost+found"}
 # Old data is moved to a subfolder with this prefix, by a rejoin or by a rebuild that cannot rename the directory.
 ASIDE_PREFIX = "aside-"

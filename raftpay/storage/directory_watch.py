@@ -39,8 +39,8 @@ class DirectoryWatch:
         self._name, self._identity = read_identity(disk.root)[1], read_whole(disk, IDENTITY_NAME)
         # Watch the lock file too. If that file were replaced, a second process could lock the directory.
         self._lock = disk.open(LOCK_NAME)
-        # `check` looks for the entry that was the last one at the previous check. Finding a newer entry would prove
-        # nothing, because it may have been appended after an old copy replaced the file's content.
+        # To detect an old copy of the journal, each check looks for this entry, the newest as of the previous check. A
+        # later entry would prove nothing, because it may have been appended to the old copy.
         self._seen_index = journal.last_index
 
     def check(self) -> None:
@@ -96,9 +96,9 @@ class DirectoryWatch:
         return self._disk.exists(IDENTITY_NAME) and read_whole(self._disk, IDENTITY_NAME) == self._identity
 
     def _try_put_back(self) -> bool:
-        """If the journal is intact, restore the hard state and identity files from memory. Return whether it was.
+        """Rewrite the hard state and identity files from memory. Return False if the journal or directory is not ours.
 
-        Otherwise the node could restart with an older hard state, and vote twice in one term.
+        A restart with an older hard state could make the node vote twice in one term.
         """
         if self._lost_journal() or (self._disk.exists(IDENTITY_NAME) and not self._is_own()):
             return False

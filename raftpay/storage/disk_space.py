@@ -88,12 +88,11 @@ class SegmentAllocator:
             preparation = self._disk.prepare(name, size, is_filled=False)
             with suppress(DiskFullError):
                 return preparation.take(), preparation
-            # Retry with a little more space. The file system needs blocks too, or another program took them.
+            # Free more of the reserve and retry: file system overhead or another program took some of the space.
             released = self._reserve_bytes // _SEGMENTS_PER_RESERVE + 1
         raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
 
     def cancel(self) -> None:
-        """Remove the preallocated next segment, if there is one."""
         if self._preparation is not None:
             self._preparation.cancel()
             self._preparation = None

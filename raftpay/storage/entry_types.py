@@ -1,6 +1,6 @@
-"""The first byte of a log entry's payload, which says what the entry carries.
+"""The first byte of a log entry's payload, which gives the entry's type.
 
-These are apart from raft/log.py so that code without the Raft engine's libraries can read a payload.
+These constants are not in raft/log.py, so that a payload can be read without importing the Raft engine's libraries.
 """
 
 from typing import Final

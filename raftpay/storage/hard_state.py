@@ -136,7 +136,7 @@ class HardStateFile:
         self._replace(msgspec.structs.replace(self._body, incarnation=self._draw()))
 
     def save_watermarks(self, watermarks: bytes) -> None:
-        """Durably save how far each peer's disk is known to have come. Raises the same errors as `save`."""
+        """Durably save the highest term and log index seen on each peer's disk. Raises the same errors as `save`."""
         self._replace(msgspec.structs.replace(self._body, watermarks=watermarks))
 
     def is_on_disk(self) -> bool:

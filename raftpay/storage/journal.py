@@ -265,7 +265,7 @@ class Journal:
     def rewrite_header(self, number: int) -> None:
         """Repair a segment's header by rewriting it. The segment counts as unsynced afterwards."""
         segment = next(segment for segment in self._segments if segment.number == number)
-        # In an empty segment, `last_index` is the lower one. Using it makes the next sync include this segment.
+        # Make the next sync include this segment, even if it is empty (then `last_index` is below `first_index`).
         index = min(segment.first_index, segment.last_index)
         self._write_again(segment, self._header_of(segment).encode(), 0, index=index)
 
@@ -589,4 +589,4 @@ class Journal:
                 self._discards.append(self._disk.discard(self._obsolete))
                 self._obsolete = []
                 if len(self._discards) > 8:
-                    self._discards.pop(0)()  # Bound the list by waiting for the oldest deletion, long since done.
+                    self._discards.pop(0)()  # Keep the list short. This wait is for an old deletion, so it is instant.

@@ -188,7 +188,7 @@ class _Scan:
         return True
 
     def continues(self, header: SegmentHeader) -> bool:
-        """Return whether a segment continues the previous one. If not, record a fault at the end of the previous."""
+        """Return whether a segment starts where the previous one ends. If not, record a fault at that end."""
         before = self.segments[-1]
         found, expected = (header.first_index, header.previous_term), (before.last_index + 1, before.last_term)
         if found == expected:

@@ -45,7 +45,7 @@ def make_folders(path: Path, mode: int = 0o700) -> list[Path]:
     """Create a folder and its missing parents, each with its parent's owner. Return those created. Raises OSError."""
     created = []
     for folder in reversed([folder for folder in (path, *path.parents) if not folder.exists()]):
-        # Ignore the error if another process has just created the folder.
+        # Another process may have just created the folder.
         with suppress(FileExistsError):
             folder.mkdir(mode=mode)
             inherit_owner(folder, folder.parent)

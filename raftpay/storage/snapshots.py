@@ -129,7 +129,7 @@ class SnapshotInfo:
 
 @dataclass(slots=True)
 class SnapshotResult:
-    """Carries the verified snapshot out of a generator that runs in the background and so cannot return it."""
+    """Receives the verified snapshot's details from a background job, which has no way to return a value."""
 
     info: SnapshotInfo | None = None
 
@@ -308,7 +308,6 @@ class SnapshotStore:
                 self.disk.remove(name)
 
     def part_bytes(self, part: str) -> int:
-        """Return how many bytes of a partly fetched file are on disk."""
         if not self.disk.exists(part):
             return 0
         file = self.disk.open(part)

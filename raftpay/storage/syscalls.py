@@ -34,7 +34,7 @@ def sync_folder(fd: int) -> None:
 
 def _try_full_sync(fd: int) -> bool:
     """Flush the drive's cache with macOS's F_FULLFSYNC, because its fsync does not. Return False if unsupported."""
-    # This runs on every commit, and `getattr` would be slower where the name is missing.
+    # Look the constant up with `vars`, which is faster than `getattr` if it is missing. This runs on every commit.
     command = vars(fcntl).get("F_FULLFSYNC")
     if command is None:
         return False

@@ -25,7 +25,7 @@ _POLL_S: Final = 0.01
 
 
 class _Transport(asyncio.Transport):
-    """Carries a connection's requests to the ledger. Towards the ledger, it is the client's RpcConnection."""
+    """Carries a client's requests to the in-memory ledger, which in turn sees this object as an RpcConnection."""
 
     caller, in_flight, sent_several, is_full = LOCAL, 0, False, False
 
@@ -68,7 +68,7 @@ class _Transport(asyncio.Transport):
 class _Pool(ConnectionPool):
     def __init__(
         self, ledger: InMemoryLedger, *arguments: Any, **options: Any
-    ) -> None:  # Any: those of the base class.
+    ) -> None:  # The arguments are those of the base class, hence Any.
         super().__init__(*arguments, **options)
         self._ledger = ledger
 

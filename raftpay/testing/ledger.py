@@ -71,7 +71,7 @@ class InMemoryLedger:
         with self._lock:
             if type(seconds) not in (int, float) or not 0 <= seconds * 10**9 <= _CLOCK_MAX - self._now_ns():
                 raise invalid("seconds", f"found {seconds!r}, expected a number from 0 on that stays before 2262")
-            # Events take a nanosecond each, so the ledger may be ahead of a clock that stands still.
+            # Count from the ledger's time, which can be ahead of a stopped clock: each event takes a nanosecond.
             self._offset_ns = self._now_ns() + round(seconds * 10**9) - self._clock_ns()
 
     def lose_next_reply(self) -> None:
@@ -99,7 +99,8 @@ class InMemoryLedger:
             except ProtocolError as error:
                 call.refuse(INVALID, str(error))
 
-    def _handle(self, call: Call, operation: Operation[Any, Any], request: Any) -> None:  # Any: the operation's type.
+    # Carry out one decoded request. `request` is Any because its type depends on the operation.
+    def _handle(self, call: Call, operation: Operation[Any, Any], request: Any) -> None:
         if isinstance(request, CheckedRequest):
             self._write(call, request, is_single=False)
         elif isinstance(request, ActionRequest):
@@ -131,7 +132,7 @@ class InMemoryLedger:
             return
         (answer,) = self._apply([with_caller(request, LOCAL_CALLER)])
         if isinstance(answer, TransactionResults):
-            # The ledger gives no receipt for a retry, so that is looked up.
+            # The ledger returns no receipt for a transaction that already exists, so look that receipt up.
             receipts = [
                 Raw(receipt) if receipt else run_slices(find_receipts(self._ledger, [id_], ""))[0]
                 for id_, receipt in zip(transaction_ids(request), answer.receipts, strict=True)

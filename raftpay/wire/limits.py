@@ -60,7 +60,7 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
 
 
 def spare_files(connections_max: int) -> int:
-    """Return how many more history index files may stay open: at most half the descriptors that clients leave over."""
+    """Return how many more history index files may stay open: at most half the descriptors not needed for clients."""
     files_max = max(FILES_MIN, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
     return max(0, min(_SPARE_FILES_MAX, (clients_max(files_max, has_tls=True) - connections_max) // 2))
 
@@ -88,10 +88,7 @@ class LogThrottle:
         return False
 
     def take_suppressed_count(self, now_s: float) -> int:
-        """Return and reset the number of events that were not logged, or return 0 if no summary is due yet.
-
-        Call this regularly.
-        """
+        """Return and reset the count of unlogged events, or return 0 if no summary is due yet. Call this regularly."""
         if now_s < self._next_s:
             return 0
         suppressed, self._suppressed = self._suppressed, 0

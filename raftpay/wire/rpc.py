@@ -22,7 +22,7 @@ from msgspec import Meta, Raw, Struct
 
 from raftpay.errors import ProtocolError
 
-# For the first byte of a msgpack integer or bin, these give the size of the value or length field that follows.
+# Maps the first byte of a msgpack integer or bin to the size in bytes of the value or length field that follows.
 _NUMBER_BYTES: Final = {0xCC: 1, 0xCD: 2, 0xCE: 4}
 _LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
 

@@ -119,7 +119,6 @@ def explain(error: ssl.SSLError) -> TlsError:
 
 
 def names_in(certificate: dict[str, Any] | None) -> list[str]:
-    """Return the DNS names in a certificate, which is given as `getpeercert` returns it."""
     return [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"]
 
 
@@ -134,8 +133,7 @@ class NodeTls:
         self._cluster_id, self._node, self._certificate = cluster_id, node, certificate
         # All contexts that connections may still use, including those from before a reload.
         self._contexts: WeakSet[TlsContext] = WeakSet()
-        # By client name, the expiry time of the certificate last shown. The names are CA-signed, which bounds this
-        # dict.
+        # The expiry time of each client's latest certificate. Only CA-signed names get in, so the size is bounded.
         self._clients: dict[str, float] = {}
         self.reload()
 

@@ -190,7 +190,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._deliver(received)
 
     def _decrypt(self) -> bytes:
-        """Decrypt and return all application data that has arrived."""
         parts = []
         with contextlib.suppress(ssl.SSLWantReadError):
             while part := self._tls.read(_RECORD_BYTES):
@@ -317,7 +316,6 @@ class Handshakes:
         return transport
 
     def close(self) -> None:
-        """Abort all handshakes that are in progress."""
         if self._turn is not None:
             self._turn.cancel()
         for transport in self._under_way:

@@ -32,7 +32,7 @@ class AccountSegmentIndex(RunSet):
     """
 
     prefix = "accounts"
-    # The segments per entry, at most 32. More would shrink the index, but new segments would wait longer to be indexed.
+    # Each entry covers this many segments, at most 32. More would shrink the index, but delay indexing new segments.
     width = 16
 
     def __init__(
@@ -86,7 +86,7 @@ class AccountSegmentIndex(RunSet):
         ]
 
     def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
-        """Choose the next background task. Merging goes before indexing new segments, to keep few files open."""
+        """Choose the next background task. Merges come before indexing new segments, so that few files stay open."""
         task, span = super()._next_task(fan_in), range(self.segments, self.segments + self.width)
         if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task

@@ -37,7 +37,7 @@ Blocks = NDArray[np.uint32]
 
 
 class FilterShape(NamedTuple):
-    """The size and position of a Bloom filter within the file of an index run."""
+    """The size and position of the Bloom filter within an index file."""
 
     id_blocks: int
     other_blocks: int

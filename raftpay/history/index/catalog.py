@@ -145,7 +145,7 @@ class SealedSegments:
 
     @property
     def ordinals(self) -> range:
-        """The range of ordinals in use. Ordinals number each segment's rows and then its refused ids, consecutively."""
+        """The range of positions (ordinals) in use. They count each segment's rows, then its refused ids."""
         if not self:
             return range(0)
         last = self.headers[-1].manifest

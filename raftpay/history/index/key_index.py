@@ -50,7 +50,7 @@ _SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
 _SORTED_MIN: Final = 512
 _SAMPLED: Final = 32
-# Adding a segment does enough merge work to pass its entries through this many levels, so that merges keep up.
+# Each new segment pays for enough merge work to merge its index entries this many times, so that merges keep up.
 _LEVELS: Final = 8
 
 Found = TypeVar("Found")
@@ -87,7 +87,7 @@ class KeyIndex(RunSet):
             places = array("q", unsorted[np.asarray(hashes)[unsorted].argsort()].tobytes())
 
         def sift(some: "array[int]", run: IndexRun) -> "array[int]":
-            # Checking ids against the run's id range is useless for random ids. Skip it if it rejects none of a sample.
+            # If a sample of the ids lies wholly within this file's id range, as random ids do, skip the range check.
             if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
                 return run.sift(hashes, some)
             return run.sift(hashes, places_within(packed, some, run.head.bounds))
@@ -146,8 +146,8 @@ class KeyIndex(RunSet):
         hashes, found, is_whole = self.hasher.of(kind, keys), list[int](), True
         for run in self.runs:
             if run.head.end > first:
-                # Skip the oldest run's Bloom filter: the key is probably in that run, so the filter would waste a read.
-                # That is not so for TARGET keys, which mostly do not exist.
+                # Skip the Bloom filter of the oldest index file, which probably has the key, to save a read. The
+                # exception is a search for settlements and refunds (TARGET), which mostly finds nothing.
                 ordinals = run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0)
                 is_whole &= ordinals is not None
                 found += ordinals or ()
@@ -187,7 +187,7 @@ class KeyIndex(RunSet):
         return found
 
     def _ask_segment(self, ask: Callable[[IndexRun], Iterable[Found]], number: int) -> Iterable[Found]:
-        """Build a temporary run for one segment in memory, and call `ask` on it."""
+        """Index one segment temporarily in memory, and call `ask` on that index."""
         head, entries = segment_run(self.hasher, *self._source(number))
         file = file_in_memory(f"segment {number}", ())
         run_steps(write_run(file, head, entries))

@@ -121,7 +121,7 @@ def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", 
     return starts, stops, owners
 
 
-# ---- Bounds: the smallest and the largest id in a run
+# ---- Bounds: the smallest and the largest id in an index file
 
 
 def _family(id_: bytes) -> int:
@@ -134,7 +134,7 @@ def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
 
 
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
-    """Merge several sets of id ranges into one, which has the overall smallest and largest id of each kind of id."""
+    """Merge several sets of id ranges into one that covers them all, with one range for each kind of id."""
     found: Bounds = {}
     for bounds in all_bounds:
         for family, (least, greatest) in bounds.items():

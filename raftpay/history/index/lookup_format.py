@@ -41,7 +41,7 @@ from raftpay.storage.snapshots import StateFile
 UUID_BYTES: Final = 16
 # Readers keep every 512th entry of the file's sorted list of accounts in memory, so a search reads only one part of it.
 HEAD_STRIDE: Final = 512
-# The number of position hints (`LookupHeader.marks`) per text column. Those of four columns fit into one page.
+# Each text column has this many hints for locating a row's string. The hints of four columns fit into one page.
 MARKS: Final = 128
 # In a segment with fewer rows than this, an entry of the index from accounts to rows takes three bytes instead of four.
 # Segments in the formats of older releases always use four, so that those releases can read them.
@@ -84,7 +84,6 @@ class LookupHeader(msgspec.Struct, frozen=True, array_like=True):
     # Whether all ids are UUIDs in canonical form, and are therefore stored as 16 bytes each.
     has_uuids: bool
     row_bytes: int
-    # The position of each number column within a row, in the order of the table's schema.
     fields: list[LookupField]
     sections: dict[str, LookupSection]
     # For each text column, optional hints from which a reader estimates where a row's string is, to prefetch it. The
@@ -172,7 +171,7 @@ def _pack_rows(columns: TableColumns) -> tuple[list[LookupField], memoryview]:
         least = int(values.min())
         width = ((int(values.max()) - least).bit_length() + 7) // 8
         if not fields:
-            width = max(1, width)  # A row must be at least one byte wide.
+            width = max(1, width)
         fields.append(LookupField(offset, width, least))
         offset += width
     rows = np.empty((len(columns), offset), np.uint8)

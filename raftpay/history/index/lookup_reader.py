@@ -93,7 +93,7 @@ class LookupFile:
     def read_ahead(self, places: Sequence[int]) -> None:
         """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
         rows, sections = len(self), self.header.sections
-        # Prefetch only the sections in which a row's offset can be estimated: those with hints, and evenly filled ones.
+        # Prefetch only file sections where a row's offset can be guessed: those with hints, or evenly filled.
         names = [
             name
             for name, found in sections.items()

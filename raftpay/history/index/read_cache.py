@@ -28,7 +28,7 @@ class _WouldWaitError(Exception):
 
 
 class ReadCache:
-    """Caches pages of lookup files and index runs, and runs reads so that they never block the event loop.
+    """Caches pages of lookup and index files, and reads those files without ever blocking the event loop.
 
     `cache_bytes` is the memory for pages and Bloom filters together.
     """

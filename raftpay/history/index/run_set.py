@@ -40,10 +40,9 @@ Content = Generator[None, None, tuple[RunHeader, list[IndexEntries]]]
 class RunSet(ABC):
     """The base class of the key index and the account index. It loads, merges and repairs their files (runs)."""
 
-    # The names of this index's files begin with this prefix.
     prefix: str
-    # A new run covers `width` segments, and a merge combines `fan_in` runs into one. The runs of the newest `unmerged`
-    # segments are never merged.
+    # A new index file (run) covers `width` segments, and a merge combines `fan_in` files into one. The files of the
+    # newest `unmerged` segments are never merged.
     width = 1
     fan_in = 4
     unmerged = 0
@@ -52,29 +51,28 @@ class RunSet(ABC):
         self._disk, self._read_cache = disk, read_cache
         # The index's files, oldest first. Together they cover the segments from number 0 on, without a gap.
         self.runs: tuple[IndexRun, ...] = ()
-        # The names of the runs that must be rebuilt.
+        # The names of the index files that must be rebuilt.
         self.damaged: set[str] = set()
-        # Each of these is called when a read meets a damaged run, with the number of segments to search directly.
+        # Called when a read meets a damaged index file, with the number of segments that must be searched without it.
         self.on_damaged: list[Callable[[int], None]] = []
-        # Each of these is called with the name of a run that a read found damaged, once the run has been rebuilt.
+        # Called with the name of an index file that a read found damaged, once the file has been rebuilt.
         self.on_repaired: list[Callable[[str], None]] = []
-        # Runs that were loaded but follow a gap wait here, keyed by their first segment, until the gap is filled.
+        # Loaded index files that cannot be used until an earlier, missing one is rebuilt, keyed by their first segment.
         self._waiting: dict[int, RunHeader] = {}
         # `_tasks` has the unfinished merges and rebuilds as (segment range, generator), the most urgent last.
         # `_deferred` has the segment ranges of the tasks that failed and wait for `retry_deferred`.
         self._tasks: list[tuple[range, Steps]] = []
         self._deferred: set[range] = set()
-        # The names of the damaged runs that a read or merge found. `on_repaired` is called only for these.
+        # The names of the damaged index files that a read or merge found. `on_repaired` is called only for these.
         self._found_in_use: set[str] = set()
 
     @property
     def segments(self) -> int:
-        """The number of segments that the index covers."""
         runs = self.runs
         return runs[-1].segments.stop if runs else 0
 
     def report_damaged(self, segments: int) -> None:
-        """Tell the listeners that a read has met a damaged run, and must search this many segments directly."""
+        """Tell the listeners that a read has met a damaged index file, and must search this many segments directly."""
         for listener in self.on_damaged:
             listener(segments)
 
@@ -86,11 +84,11 @@ class RunSet(ABC):
 
     @abstractmethod
     def _accepts(self, head: RunHeader) -> bool:
-        """Return whether a run that was found on disk is compatible with the runs loaded before it."""
+        """Return whether an index file found on disk can be used together with the files loaded before it."""
 
     @abstractmethod
     def _content(self, span: range) -> Content:
-        """Compute the header and entries of an unmerged run for the segments `span`. May raise CorruptionError."""
+        """Compute the header and entries of a new index file for the segments `span`. May raise CorruptionError."""
 
     def _name(self, span: range) -> str:
         return run_name(span, self.prefix)
@@ -127,7 +125,7 @@ class RunSet(ABC):
         return head if is_whole else None
 
     def _append(self) -> None:
-        """Start using the loaded runs that continue the index without a gap."""
+        """Start using the loaded index files that continue the index without a gap."""
         runs, end = list(self.runs), self.segments
         while (head := self._waiting.pop(end, None)) is not None:
             runs.append(self._run(head))
@@ -138,7 +136,7 @@ class RunSet(ABC):
         return IndexRun(head, self._read_cache, partial(self._read_cache.open, self._disk), self.prefix)
 
     def _use(self, runs: Sequence[IndexRun]) -> None:
-        """Switch readers to `runs`. Once this returns, no reader uses the previous runs."""
+        """Switch readers to the index files `runs`. Once this returns, no reader uses the previous files."""
         with self._read_cache.lock:
             self.runs = tuple(runs)
             self.damaged &= {run.name for run in runs}
@@ -150,7 +148,7 @@ class RunSet(ABC):
         return bool(self._tasks) or self._next_task(self.fan_in) is not None
 
     def distrust(self, name: str) -> None:
-        """Mark the run with this name as damaged, if it exists, so that `work` rebuilds it."""
+        """Mark the index file with this name as damaged, if it exists, so that `work` rebuilds it."""
         with self._read_cache.lock:
             self.damaged.update(run.name for run in self.runs if run.name == name)
         self.retry_deferred()
@@ -192,9 +190,9 @@ class RunSet(ABC):
         return _span(group), self._merge(group)
 
     def _is_due(self, group: Sequence[IndexRun], fan_in: int) -> bool:
-        """Return whether these runs should be merged now.
+        """Return whether the index files in `group` should now be merged into one.
 
-        A merged run of n segments must start at a multiple of n, so that all nodes end up with the same runs.
+        A merged file of n segments must start at a multiple of n, so that all nodes end up with the same files.
         """
         width, span = len(group[0].segments), _span(group)
         return (
@@ -208,7 +206,7 @@ class RunSet(ABC):
         )
 
     def _merge(self, group: Sequence[IndexRun]) -> Steps:
-        """Merge runs into one. The old files are removed last, so that a crash leaves every segment covered."""
+        """Merge index files into one. The old ones are removed last, so that a crash leaves every segment indexed."""
         heads = {run.name: run.head for run in group}
         head = merged_header(list(heads.values()))
         self._check_space(head)

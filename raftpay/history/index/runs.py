@@ -76,9 +76,8 @@ def segments_of(name: str, prefix: str = IDS) -> range | None:
 
 
 class RunHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The header of an index run's file."""
+    """The header of an index file (run)."""
 
-    # The seed with which the keys were hashed.
     seed: int
     # The numbers of the first and the last segment that the run covers.
     first: int
@@ -88,7 +87,6 @@ class RunHeader(msgspec.Struct, frozen=True, array_like=True):
     # The file indexes the positions [base, end) of the history. Positions count both rows and refused ids.
     base: int
     end: int
-    # The number of entries in the run.
     count: int
     # Upper bounds for the numbers of distinct ids and of other distinct keys, which set the Bloom filter's size.
     id_keys: int
@@ -148,7 +146,7 @@ class IndexRun:
         self.has_bad_filter = False
         self._read_cache, self._open_file = read_cache, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
-        # Identifies this run in the page cache. With `self` as the key, the cache would keep a replaced run alive.
+        # Identifies this index file in the page cache. Using `self` would keep this object alive after it is replaced.
         self._owner = object()
         self._shape = (*self.layout.filter,)
 
@@ -158,7 +156,7 @@ class IndexRun:
         return self.layout.filter.id_blocks * BLOCK_BYTES
 
     def close(self) -> None:
-        """Close the run's file. The next read opens it again."""
+        """Close the index file. The next read opens it again."""
         opened, self._opened = self._opened, None
         if opened is not None:
             opened[0].close()
@@ -172,7 +170,7 @@ class IndexRun:
         return self._opened
 
     def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
-        """Return the `places` (indexes into `hashes`) that pass the run's Bloom filter, in any order."""
+        """Return the `places` (indexes into `hashes`) that pass this file's Bloom filter, in any order."""
         if len(places) >= _MANY_KEYS and not self.has_bad_filter:
             self._load_more()
         sift = native.sealing.sift if native.IS_COMPILED else bloom_filter.sift
@@ -291,7 +289,7 @@ _Write = Callable[[int, NDArray[np.uint8]], None]
 
 
 def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) -> tuple[RunHeader, list[IndexEntries]]:
-    """Return the header and the entries of the index run for one segment."""
+    """Return the header and the entries of the index file for one segment."""
     entries, bounds = entries_of(hasher, segment)
     hashes, number = entries.hashes, manifest.number
     id_keys = int(np.searchsorted(hashes, np.uint64(OTHER_KEYS)))
@@ -304,7 +302,7 @@ def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) 
 
 
 def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
-    """Return the header of the run that results from merging consecutive runs, whose headers are given oldest first."""
+    """Return the header for the merge of consecutive index files, given their headers, oldest first."""
     first, last = heads[0], heads[-1]
     count, id_keys, other_keys = map(sum, zip(*((it.count, it.id_keys, it.other_keys) for it in heads), strict=True))
     bounds = widest(head.bounds for head in heads)
@@ -314,7 +312,7 @@ def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
 
 
 def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntries]:
-    """Yield the entries of the run files in `runs` (oldest first) in sorted order. Raises PageDamagedError."""
+    """Yield all entries of the index files `runs` (oldest first) in sorted order. Raises PageDamagedError."""
     base = next(iter(runs.values())).base
     with ExitStack() as opened:
         sources = []
@@ -338,7 +336,7 @@ def _joined(parts: Sequence[IndexEntries]) -> IndexEntries:
 
 
 class _MergeInput:
-    """Reads one input run of a merge through a buffer."""
+    """Reads one of the index files that are being merged, through a buffer."""
 
     def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
         self._pages, self._shift = PagedFile(file, start=head.encode()), np.uint32(head.base - base)
@@ -366,7 +364,7 @@ class _MergeInput:
 
 
 def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
-    """Write a run to a temporary file, verify it, and only then rename it to `name`.
+    """Write an index file under a temporary name, verify it, and only then rename it to `name`.
 
     Raises the errors of `write_file`, and CorruptionError.
     """
@@ -390,7 +388,7 @@ def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEnt
 
 
 def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
-    """Write a run into an empty file, yielding after each of the `parts` of its entries."""
+    """Write an index header and its entries into an empty file, yielding after each of the `parts` of entries."""
     layout, start = RunLayout(head), head.encode()
     file.pwrite(b"".join(PagedContent(start)), 0)
 
@@ -412,7 +410,7 @@ def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) ->
 
 
 class _LevelWriter:
-    """Writes one level of a run's B-tree, which has `count` entries and starts at `page`."""
+    """Writes one level of an index file's B-tree. The level has `count` entries and starts at page number `page`."""
 
     def __init__(self, page: int, count: int, write: _Write) -> None:
         # `left` is the number of entries that are not written yet.
@@ -420,7 +418,7 @@ class _LevelWriter:
         self._held = _NO_ENTRIES
 
     def add(self, entries: IndexEntries) -> IndexEntries:
-        """Add entries and write the pages that are now full. Return their first entries, for the level above."""
+        """Add entries and write the pages that are now full. Return each one's first entry, for the next level."""
         held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
@@ -439,7 +437,7 @@ class _FilterWriter:
 
     def __init__(self, shape: FilterShape, write: _Write) -> None:
         self._shape, self._write = shape, write
-        # The number of the first block in the window.
+        # The number of the first Bloom filter block that is still in memory.
         self._first = 0
         self._blocks = self._window()
 

@@ -16,7 +16,7 @@ from raftpay.ledger.types import BATCH_EVENTS_MAX
 PREFIX: Final = BENCH_PREFIX
 # ISO 4217 reserves this currency code for tests. It keeps the benchmark's amounts out of the totals of real currencies.
 CURRENCY: Final = TEST_CURRENCY
-# Card payments and sales concentrate on these few accounts. EMPTY never has funds, so every debit of it is refused.
+# Card payments and sales all involve these few hot accounts. EMPTY has no funds, so every debit of it is refused.
 PLATFORM: Final = f"{PREFIX}platform"
 FEES: Final = f"{PREFIX}fees"
 MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
@@ -44,7 +44,7 @@ async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None
     try:
         opened = await client.create_accounts(missing)
     except Rejected as error:
-        # These accounts allow overdrafts, and a token that is limited to an id prefix cannot open such accounts.
+        # A token limited to an id prefix cannot open benchmark accounts, because they allow overdrafts.
         raise Rejected(
             f"the first bench needs the role payer for all accounts: it opens {PREFIX}… ({error})"
         ) from error

@@ -30,9 +30,9 @@ from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 PAYERS: Final = 64
-# The next batch is built this many seconds after a batch is handed to the client, so as not to delay the sending.
+# After handing a batch to the client, wait this long before building the next, so that the sending is not delayed.
 _SENDING_S: Final = 0.002
-# At most this many batches of mixed payments are built before a load starts, because many small ones take long.
+# At most this many batches of mixed payments are built in advance, because building many small batches is slow.
 _READY_MAX: Final = 500
 
 

@@ -49,7 +49,6 @@ class CallRecorder:
         self.slice_s = bucket_for(schedule.end_s - schedule.begin_s, buckets_max=_SLICES_MAX)
         # Each call is counted in the slice in which its answer arrived. Slice 0 starts when the warm-up ends.
         self.slices: list[TimeSlice] = []
-        # Counts the errors and refusals by name.
         self.errors: Counter[str] = Counter()
         # Counts the results that differ from the expected ones. A refusal that the load provokes is expected.
         self.wrong_results: Counter[str] = Counter()
@@ -150,6 +149,5 @@ class BenchResult(Struct, frozen=True, kw_only=True):
     left: int
     # Whether all benchmark balances are back at zero. If they are not, the next benchmark resets them.
     is_settled: bool
-    # Whether the user interrupted the benchmark.
     is_stopped: bool
     format_version: int = FORMAT_VERSION

@@ -138,7 +138,6 @@ class Bench:
 
 
 async def _ask(client: AsyncClient, addresses: Sequence[str]) -> dict[str, NodeStatus]:
-    """Return the status of each node that answers, by node name."""
     asked = (client.status(address=address, deadline_s=_STATUS_TIMEOUT_S) for address in addresses if address)
     answers = await asyncio.gather(*asked, return_exceptions=True)
     return {status.name: status for status in answers if isinstance(status, NodeStatus)}

@@ -17,7 +17,6 @@ from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
 
 # Most holds are posted or voided by the next batch. They reach this timeout only if the benchmark is killed.
 HOLD_TIMEOUT_S: Final = 900
-# The timeout of holds that are deliberately left to expire.
 EXPIRY_S: Final = 1
 # The benchmark cycles through this many random account pairs. That is more than the transfers in one file of the
 # ledger's history, because repeated pairs within a file would make it unrealistically cheap to write.
@@ -86,7 +85,7 @@ class OrderSource:
 
 
 def _settle(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
-    """Return transfers that post or void these holds. They name the accounts, which account-limited tokens must."""
+    """Return transfers that post or void these holds. Each names its accounts, as an account-limited token requires."""
     return [
         Transfer(id_, hold.debit_account, hold.credit_account, None, 0, flag, "", "", hold.id)
         for id_, hold in zip(random_uuids(len(holds)), holds, strict=True)
@@ -142,9 +141,9 @@ def _reversals(payments: Sequence[Transfer]) -> list[Transfer]:
 class PaymentCase:
     """One kind of business event in a realistic load, such as a sale or a declined card payment."""
 
-    # A function that builds the transfers for a given number of occurrences of this case.
+    # A function that builds the transfers for a given number of such events.
     make: Callable[[OrderSource, int], list[Transfer]]
-    # The expected result of each transfer of one occurrence. Those transfers stay next to each other in the batch.
+    # The expected results of the transfers that make up one such event. They stay adjacent in the batch.
     results: tuple[CreateTransferResult, ...] = (_R.CREATED,)
     # Given this case's transfers in one batch, builds a follow-up for each (such as a capture) for the next batch.
     then: Callable[[Sequence[Transfer]], list[Transfer]] | None = None
@@ -152,7 +151,7 @@ class PaymentCase:
 
     @property
     def size(self) -> int:
-        """Return how many transfers one occurrence of this case needs, including its follow-up transfer."""
+        """Return how many transfers one such event needs, including any follow-up such as a capture."""
         return len(self.results) + (self.then is not None)
 
 

@@ -57,8 +57,6 @@ class NativeBackend:
 
 
 class WalletStep(NamedTuple):
-    """One request in a customer's visit to the wallet application."""
-
     # A function that sends the request and checks the answer. It returns a description of the mismatch, or "".
     call: Callable[[], Awaitable[str]]
     transfers: int = 0

@@ -31,8 +31,6 @@ _SUBTITLE: Final = "How long calls took: lines for half of them and for 99 of 10
 
 @dataclass(frozen=True, slots=True)
 class LatencyRow:
-    """The data for one row of the latency chart, which shows one load."""
-
     title: str
     slice_s: float
     # One latency histogram for each interval of `slice_s` seconds.

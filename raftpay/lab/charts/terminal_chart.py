@@ -29,7 +29,6 @@ class Inked(NamedTuple):
     ink: Ink
 
 
-# These block characters fill a cell from one eighth up to its full height.
 _BARS: Final = "▁▂▃▄▅▆▇█"
 _MARKS: Final = {
     MarkKind.KILLED: "✗",
@@ -112,7 +111,7 @@ def _bar_row(
 
 
 def _cell(rate: float, bottom: float, row_rate: float) -> str:
-    """Return the block character for the part of a bar of height `rate` between `bottom` and `bottom + row_rate`."""
+    """Return the character that draws one cell of a bar. The cell spans the rates `bottom` to `bottom + row_rate`."""
     if rate <= bottom:
         return " "
     # Round up, so that even the lowest throughput is visible.

@@ -24,8 +24,6 @@ _LABEL_GAP: Final = 5
 
 
 class PlacedLabel(NamedTuple):
-    """An event's label, with the position at which it is drawn."""
-
     mark: ChartMark
     x: float
     text: str

@@ -77,7 +77,6 @@ class Series(Struct, frozen=True):
 
     @property
     def rates(self) -> list[float]:
-        """Return the payments per second in each bucket."""
         return [count / self.bucket_s for count in self.counts]
 
     @property
@@ -97,7 +96,7 @@ def longest_gap(acks: Sequence[Ack]) -> TimeSpan | None:
 
 
 def gap_around(acks: Sequence[Ack], span: TimeSpan) -> TimeSpan | None:
-    """Of the gaps between acknowledgements that overlap `span`, return the longest. `acks` must be sorted by time."""
+    """Return the longest gap between acknowledgements that overlaps `span`. `acks` must be sorted by time."""
     first = bisect_right(acks, span.start_s, key=lambda ack: ack.at_s)
     end = bisect_left(acks, span.end_s, key=lambda ack: ack.at_s)
     return longest_gap(acks[max(0, first - 1) : end + 1])

@@ -29,8 +29,6 @@ from raftpay.payments.register import FILES
 
 @dataclass(frozen=True, slots=True)
 class ObservedLedger:
-    """What the nodes report about their ledgers after the demo's payments."""
-
     # The result of looking up each id of the payment file on one node, in the order of `PaymentFile.ids`.
     looked_up: Sequence[TransferRecord | None]
     # The id of every payment found by scanning one node's whole ledger. A doubled id appears twice.
@@ -133,7 +131,7 @@ def prove(payment_file: PaymentFile, refused: Mapping[str, str], observed: Obser
         tally.enter(line, held[line.id])
         tally.count(line)
     lost, altered = tally.missing, tally.altered
-    # Besides ids that occur twice, this lists any transfer that matches no valid line of the file.
+    # `doubled` lists the ids that occur twice, and also any transfer that matches no valid line of the payment file.
     doubled = too_many(observed.walked, known)
     names = dict.fromkeys([*(account.id for account in observed.accounts), *tally.debits, *tally.credits])
     unequal = tally.unequal(names, observed.accounts)

@@ -113,7 +113,6 @@ class DemoOptions:
 
     @property
     def flawed(self) -> int:
-        """Return how many payments in the sample file are made invalid on purpose."""
         return max(_FLAWED_MIN, self.payments // _FLAWED_EVERY)
 
     @property

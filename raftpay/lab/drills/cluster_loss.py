@@ -231,7 +231,7 @@ def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, 
     """Restore a running cluster's backup into a temporary copy, and measure what a loss at this moment would cost."""
     drill_log.struck_at, drill_log.disaster = time.monotonic(), "as if lost now"
     began_ns = time.time_ns()
-    # Read the backup before the cluster, so that a payment between the two reads counts as lost, never as saved.
+    # Read the backup first and the cluster second, so that a payment made in between counts as lost, never as saved.
     history = backups.history(live.status.cluster_id, live.status.founding_id, is_whole=False)
     recipe = history.recipe(history.end)
     now = ask_or_raise(live.leader, Operations.status, Request(), certificate=live.certificate)

@@ -47,8 +47,8 @@ class LiveVerifier:
         answered = min([payers.sent, *payers.open(self._judged)])
         accounts = leader.accounts(payers.accounts)
         tally = deepcopy(self._tally).hear(leader, payers, range(self._judged, answered))
-        # The totals in `accounts` may include payments after the first `answered`. Add those to the expected totals
-        # too, in ledger order, until the debits match.
+        # The account totals that were just read may include payments newer than the ones checked. Add those payments to
+        # the expected totals too, in ledger order, until the total debits match.
         whole, debits = deepcopy(tally), sum(account.debits_posted for account in accounts)
         later = leader.transfers(payers.transfer(number).id for number in range(answered, payers.sent))
         for record in sorted(filter(None, later), key=lambda record: record.timestamp):

@@ -45,8 +45,8 @@ ISOLATED_KINDS: Final = ("cut", *DISK_KINDS)
 CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
 # A fault lasts for a random number of seconds in this range, which is long enough to affect the clients.
 _LASTS_S: Final = (0.2, 2.5)
-# A disk stays full for this many payments, whose several megabytes of journal force the node to ask for more space. If
-# the full node is the leader, payments stall, and the fault ends after _FULL_LASTS_MAX_S instead.
+# A disk stays full for this many payments, enough to make the node's journal need more space. If the full node is the
+# leader, payments stall, and the fault ends after _FULL_LASTS_MAX_S instead.
 _PAID_WHILE_FULL: Final = 30_000
 _FULL_LASTS_MAX_S: Final = 6.0
 _FILL_TIMEOUT_S: Final = 120.0
@@ -68,7 +68,7 @@ class LocalFaultInjector:
         self.unread: list[str] = []
 
     def strike(self, kind: str) -> str:
-        """Inject a fault of this kind, wait, repair it, and return its victim. At least half aim at the leader."""
+        """Inject and later repair a fault of this kind, and return its victim. At least half aim at the leader."""
         leader = self._cluster.leader()
         victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
         inject = {
@@ -240,8 +240,6 @@ _SETTINGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class FaultsOptions:
-    """The options of `raftpay drill faults`."""
-
     kinds: Sequence[str]
     # How long the drill runs. Each kind of fault is injected at least once, however short this is.
     minutes: float

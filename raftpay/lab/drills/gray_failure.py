@@ -30,8 +30,7 @@ SICKNESSES: Final = {
     "loss": (Sickness(loss_percent=USUAL.loss_percent), Cause.LOSSY_LINK),
 }
 ROLES: Final = ("leader", "follower")
-# Diagnosis and recovery must each take at most this long. The drill waits longer, so it can report by how much it
-# failed.
+# Diagnosis and recovery must each take at most this long. The drill waits longer, to report by how much one missed.
 LIMIT_S: Final = 30.0
 _MEASURE_TIMEOUT_S: Final = 60.0
 # Payments have recovered once their p50 latency stays at most _WELL_TIMES times its earlier value for _WELL_S seconds.
@@ -47,8 +46,6 @@ _PER_S: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class GrayOptions:
-    """The options of `raftpay drill gray`."""
-
     kinds: Sequence[str]
     roles: Sequence[str]
     nodes: int

@@ -41,8 +41,6 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class LoadTarget:
-    """The cluster that a load is sent to."""
-
     addresses: list[str]
     # The credentials that the clients present, or None for a cluster without TLS.
     certificate: Path | None = None
@@ -204,7 +202,6 @@ class BackgroundLoad(LoadGenerator):
         self._acks_max, self._is_paced = acks_max, is_paced
         # One entry for each answered call. Entries older than the latest `acks_max` may be dropped.
         self.acks: list[Ack] = []
-        # The number of payments answered so far.
         self.answered = 0
         self._progress = threading.Condition()
         self._ended: Future[None] = Future()

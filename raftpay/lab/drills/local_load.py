@@ -24,7 +24,6 @@ from raftpay.local.timeline import ClusterEvent, TimelineReader, record_action
 
 # The load remembers every answer, and its payments stay in the ledger, so it ends by itself after this many.
 PAYMENTS_MAX: Final = 1_000_000
-# The report keeps the latest events, up to this many.
 EVENTS_MAX: Final = 5_000
 # ISO 4217 reserves XTS for tests, so the load does not change the totals of real currencies.
 _CURRENCY: Final = "XTS"
@@ -33,8 +32,6 @@ _LOOK_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class LocalLoadOptions:
-    """The options of `raftpay local load`."""
-
     directory: Path
     config: ClusterConfig
     per_s: int
@@ -45,7 +42,7 @@ class LocalLoadOptions:
 
 
 class LocalLoad:
-    """Pays, follows the timeline, and checks the ledger at the end. It records all of that in `drill_log`."""
+    """Sends payments, collects the cluster's events, and finally checks the ledger. Results go into `drill_log`."""
 
     def __init__(
         self,
@@ -58,7 +55,7 @@ class LocalLoad:
         self._options, self._drill_log, self._say, self._on_event = options, drill_log, say, on_event
         self._addresses = {node.name: node.client for node in options.config.nodes.values()}
         self._timeline = TimelineReader(options.directory, self._addresses)
-        # With one payer for each payment of a second, the rate holds even when every payment takes that long.
+        # Use one paying task per payment a second, so that the rate holds even if each payment takes a whole second.
         self._payers = Payers(
             self._addresses.values(),
             currency=_CURRENCY,
@@ -72,7 +69,7 @@ class LocalLoad:
         """Pay until the time is up or until KeyboardInterrupt, and then check the ledger."""
         drill_log, payers = self._drill_log, self._payers
         record_action(self._options.directory, "load started")
-        self._timeline.read()  # Skip what happened before.
+        self._timeline.read()  # Discard the events from before the load started.
         drill_log.acks = payers.acks
         with payers:
             with contextlib.suppress(KeyboardInterrupt):
@@ -100,7 +97,7 @@ class LocalLoad:
             self._on_event(event)
 
     def _check(self) -> None:
-        """Compare the answers with the ledger of each node that is current. Raises RaftpayError if none is."""
+        """Check the payments on every up-to-date node. Raises RaftpayError if no node is up to date."""
         drill_log, payers, deadline_s = self._drill_log, self._payers, self._options.deadline_s
         self._say(f"{payers.sent:,} payments sent; waiting up to {deadline_s:g} s for the last answers and the nodes")
         self._follow(lambda: payers.has_ended, deadline_s)

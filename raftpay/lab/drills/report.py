@@ -31,10 +31,10 @@ from raftpay.lab.drills.verification import DrillFinding, LedgerSize
 from raftpay.local.timeline import ACTION, ClusterEvent, event_order
 
 FORMAT_VERSION: Final = 1
-# A report has a failed finding with this claim if the ledger could not be read, so that nothing is known about it.
+# If the ledger could not be read at all, the report gets a failed finding with this text as its claim.
 NOT_CHECKED: Final = "the ledger could be checked"
 _BUCKETS_MAX: Final = 200
-# More labels than this would leave no room for the chart.
+# The chart labels at most this many events, because more labels would crowd out the plot.
 _EVENT_MARKS_MAX: Final = 8
 
 
@@ -150,7 +150,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     ledger: LedgerSize | None = None
     release: str = raftpay.__version__
     format_version: int = FORMAT_VERSION
-    # Only `raftpay local load` fills these two: the timeline, and the nodes that were down or behind at the end.
+    # Only `raftpay local load` fills `events` (its timeline) and `unchecked` (nodes down or behind at the end).
     events: list[ClusterEvent] = []
     unchecked: list[str] = []
 

@@ -43,7 +43,6 @@ CASE_HEADS: Final = ("sickness", "of", "detected", "diagnosed", "new leader", "h
 
 
 def render_page(report: DrillReport) -> str:
-    """Return the report as the text of a complete HTML file."""
     template = Template(files("raftpay.lab.drills").joinpath("page.html").read_text(encoding="utf-8"))
     when = report.began_at.replace("T", " ").replace("+00:00", " UTC")
     facts = f"{when} · cluster {report.cluster_id or '-'}, {report.nodes} nodes · took {seconds(report.seconds)}"

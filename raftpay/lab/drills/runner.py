@@ -18,7 +18,6 @@ from raftpay.lab.drills.verification import DrillFinding
 from raftpay.storage.disk import storage_error
 
 PAGE_NAME: Final = "report.html"
-# The name of the subfolder for the data and logs of a drill's clusters.
 CLUSTERS_NAME: Final = "clusters"
 
 

@@ -68,8 +68,8 @@ def _rated(report: DrillReport, rating: str) -> str:
 
 
 def _level(report: DrillReport) -> str:
-    # Level 6 requires zero loss. Only the `site` drill guarantees that. The other drills use an asynchronous backup, so
-    # losing nothing there is luck.
+    # GB/T 20988 level 6 requires zero loss and a short outage. Only the `site` drill guarantees zero loss. The others
+    # use an asynchronous backup, so losing nothing there is luck.
     if report.drill == "site" and report.lost.count == 0 and report.outage_s < _HOUR_S:
         return "level 6"
     return "level 5" if report.outage_s <= _LEVEL_5_S and report.lost_age_s <= 30 * _MINUTE_S else "a level below 5"

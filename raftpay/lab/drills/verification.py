@@ -110,7 +110,7 @@ class PaymentTally:
     credits: Counter[str] = field(default_factory=Counter)
 
     def enter(self, line: SentPayment, found: TransferRecord | None) -> None:
-        """Add a payment that must exist to `missing` or `altered`, unless its ledger record `found` matches it."""
+        """Check a sent payment against its ledger record `found`, and list it in `missing` or `altered` if need be."""
         if found is None:
             self.missing.append(line.id)
         elif line != (found.id, found.debit_account, found.credit_account, found.amount, found.currency):

@@ -1,5 +1,4 @@
-"""A deterministic simulator that runs whole clusters of real nodes in one thread, on simulated clocks, networks and
-disks.
+"""A deterministic simulator that runs clusters of real nodes in one thread, on simulated clocks, networks and disks.
 
 One seed determines a whole run. `raftpay sim` calls `simulation` to run one seed, and `seed_search` to run many.
 `faults` injects the faults, `workload` plays the clients, and `invariants` and `linearizability` hold the main checks.

@@ -67,8 +67,7 @@ class ArmedStandby:
         return self.needs_operator or self._schedule.now_s > self.decided_s + AFTER_DECISION_S
 
     async def arm(self, client: AsyncClient, strike: Callable[[], None], on_decided: Callable[[], None]) -> None:
-        """Arm the standby, then schedule `strike` to cause the disaster. `on_decided` is called when the standby
-        decides."""
+        """Arm the standby and schedule the disaster `strike`. Call `on_decided` once the standby decides to act."""
         self._quiet_s = self._schedule.now_s
         while self._schedule.now_s < self._quiet_s + WAIT_TIMEOUT_S:
             with suppress(NotCommitted, OutcomeUnknown, Rejected):
@@ -128,7 +127,7 @@ class ArmedStandby:
             self._schedule.after(POLL_S, self._look, on_decided)
 
     def _is_held_back(self) -> bool:
-        """Return whether the standby reports that its promotion is blocked by more than the wait for the lease."""
+        """Return whether the standby reports an obstacle to its promotion, other than the primary's unexpired lease."""
         leader = None if (cluster := self._standby()) is None else leader_of(cluster.members)
         if leader is None or leader.process is None or leader.process.replica.machine.epoch.is_open:
             return cluster is None

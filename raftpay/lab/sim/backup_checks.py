@@ -39,7 +39,7 @@ from raftpay.replica.epochs import Epoch
 REPORTED_S: Final = 60.0
 REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0
-# After REPORTED_S has passed, the check keeps watching this long that the status reports the broken backup.
+# Once a broken backup is due to be reported (REPORTED_S), the status must keep reporting it for this long.
 WATCHED_S: Final = 8.0
 RESTARTS_S: Final = (5.0, 15.0)
 POLL_S: Final = 0.5
@@ -107,8 +107,7 @@ class BackupHealthChecker:
         self._wait_until_whole("the backup is repaired", REPAIRED_S)
 
     def _watch(self) -> None:
-        """During a total outage of the store, check that the status reports a problem if a restore would lack
-        entries."""
+        """While the backup store is down, check that the status reports a problem if a restore would lose entries."""
         index, begun_s = self._first.world.invariants.commit_max, self._schedule.now_s
         restart_s = begun_s + self._rng.uniform(*RESTARTS_S)
         while (lasted_s := self._schedule.now_s - begun_s) < REPORTED_S + WATCHED_S:

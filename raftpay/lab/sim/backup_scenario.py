@@ -79,8 +79,7 @@ class TrialKind(Enum):
 
 
 class QuietPeriod(Enum):
-    """A harmless reason why the primary seems silent for a long time. A standby must not promote itself because
-    of it."""
+    """A harmless reason why the primary seems silent for a long time. It must not make a standby promote itself."""
 
     OUTAGE = "the target fails both clusters"
     PAUSE = "the first cluster is stopped for maintenance"
@@ -146,7 +145,7 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
     (ending,) = rng.choices([*ScenarioEnding], weights=[9, 4, 5, 2])
     is_kept = ending is ScenarioEnding.KEPT
     lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) or is_synchronous else None
-    # A failover must learn of the primary's lease from LEASES or STATES, so runs with one never lose STATES.
+    # Runs with a failover never lose STATES objects: if LEASES are lost too, nothing would reveal the primary's lease.
     kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
     return BackupScenario(
         ending=ending,
@@ -344,8 +343,7 @@ class SimBackup:
         self._invariants.restored_digests.setdefault(state.index, state.replica.ledger.state_digest())
 
     def check_lease(self, history: RequestHistory, time: int) -> None:
-        """Check that the writes lost by a restore to the ledger time `time` were acknowledged within one lease
-        period."""
+        """Check that all writes lost by a restore to the ledger time `time` were acknowledged within one lease."""
         lease_s, end_s = (
             self.scenario.lease_s,
             self._lost_s if self.scenario.ending is ScenarioEnding.KEPT else math.inf,

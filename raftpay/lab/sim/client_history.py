@@ -86,8 +86,7 @@ class ClientHistory:
         self.last_transaction = transaction
 
     def note_repeat(self, transfers: Sequence[Transfer]) -> None:
-        """Record that these transfers are about to be resent. If a failover lost their refusal, they may now
-        succeed."""
+        """Record that these transfers will be resent. If a failover lost their refusal, they may now succeed."""
         self._repeated.update(transfer.id for transfer in transfers)
 
     def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
@@ -109,8 +108,7 @@ class ClientHistory:
             )
 
     def check(self, ledger: Ledger, lost: Container[str]) -> None:
-        """Check every last answer against the final ledger. `lost` has the ids of the transfers that a failover
-        lost."""
+        """Check what clients were told against the final ledger. `lost` has the transfer ids lost in a failover."""
         ids = [transfer_id for transfer_id, is_made in self._is_made.items() if is_made is not None]
         for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
             transfer, words = self._sent[transfer_id]

@@ -24,8 +24,8 @@ SIZES_S: Final = (0.001, 2.0, 20.0, 3600.0, 86_400.0 * 365, 86_400.0 * 365 * 400
 _time_of: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
-# A corrected clock still counts as wrong for this long. A leader that read it and was then cut off keeps using that
-# reading until it steps down.
+# A corrected clock still counts as wrong for this long, because a leader that read the wrong time and was then cut off
+# keeps using that time until it steps down.
 BELIEVED_S: Final = 2.0
 
 

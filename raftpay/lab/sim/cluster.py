@@ -63,7 +63,6 @@ class SimCluster:
             member.start()
 
     def close(self) -> None:
-        """Stop all tasks of all nodes, at the end of a run."""
         for member in self.members:
             if member.process is not None:
                 member.process.loop.die()
@@ -131,8 +130,7 @@ class SimCluster:
     # ---- checks at the end of a run
 
     def is_caught_up(self) -> bool:
-        """Return whether every member with an intact disk has applied all committed entries, and is a voter or
-        a spare."""
+        """Return whether every member with an intact disk is a voter or spare and has applied all commits."""
         return (
             not self.faults.is_busy
             and not self._is_replacing()

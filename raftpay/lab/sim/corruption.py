@@ -37,8 +37,7 @@ def flip_bit(member: SimNode, rng: random.Random) -> None:
 
 
 def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | None = None) -> None:
-    """Flip a bit in the leader's newest snapshot. Prefer one of the snapshot's files that the follower `asker`
-    lacks."""
+    """Flip a bit in the leader's newest snapshot, preferably in a file that the follower `asker` lacks."""
     process = leader.process
     newest = process.snapshots.newest if process is not None and process.is_open else None
     if newest is None:
@@ -158,7 +157,7 @@ def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[s
     only while no other fault interferes: `struck` counts the faults so far, and `under_way` has the active ones.
     """
     process = member.process
-    # Skip runs with a backup, because a corrupt state that reached the backup would need manual removal.
+    # Corrupt only running, undamaged followers. Skip runs with a backup, where bad state would need manual removal.
     if process is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
         return False
     accounts = process.replica.ledger._tables.accounts

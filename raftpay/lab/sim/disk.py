@@ -34,8 +34,6 @@ class PowerLossError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SimDelays:
-    """Says how many simulated seconds disk operations take."""
-
     sync_s: float = 0.0  # The duration of one fdatasync or folder fsync.
     byte_s: float = 0.0  # The time to read or write one byte.
 
@@ -342,8 +340,7 @@ class SimDisk:
         return not unsynced or (stop is not None and all(offset >= stop for offset, _, _ in unsynced))
 
     def used_bytes(self, name: str) -> int:
-        """Return the file's size, not counting trailing zeros or any bytes that a misdirected write put past
-        its end."""
+        """Return the file's size without trailing zeros, or bytes that a misdirected write put past its end."""
         return min(len(self._names[name].data), self._names[name].size)
 
     def crash(self) -> None:

@@ -152,7 +152,6 @@ class SimStandby:
             self._schedule.after(self._rng.uniform(*times_s), self._strike)
 
     def close(self) -> None:
-        """Stop all tasks of the successor cluster and of its client processes."""
         if self.cluster is not None:
             self.cluster.close()
         for program in self._programs:
@@ -225,8 +224,7 @@ class SimStandby:
         self._schedule.after(RETRY_S, self._look, cluster)
 
     def _follow_advice(self, cluster: SimCluster | None, advice: str) -> None:
-        """If the advice says to restore the backup again, shut the standby down for good and restore a new
-        successor."""
+        """If the advice is to restore the backup again, shut the standby down for good and restore a new cluster."""
         if cluster is None or cluster is not self.cluster or not (ANEW in advice or RESTORE in advice):
             return
         self._advised_s = self._advised_s or self._schedule.now_s
@@ -296,8 +294,7 @@ class SimStandby:
         self._programs[0].begin(self._succeed)
 
     async def _straggle(self) -> None:
-        """Keep writing to the old primary only, like a client with stale addresses. linearizability.py checks the
-        answers."""
+        """Keep writing to the old primary, like a client with stale addresses, so that its answers get checked."""
         for number in count():
             if self._is_back:
                 return
@@ -311,7 +308,7 @@ class SimStandby:
             self._client_history.has_lost_writes = self._scenario.accepts_loss or self.is_restored
             return
         keeps_lineage = epoch.lineage == 0
-        # A restored ledger counts as a new history (lineage) until it opens, so it may have told readers of a loss.
+        # Until a restored ledger opens for writes, it may tell readers that payments were lost, even if none were.
         self._client_history.has_lost_writes = self.is_restored
         # A standby must keep the primary's lineage, which means that nothing was lost. A restore is exempt, because it
         # may stop at a gap in the log or miss the last blocks.
@@ -365,8 +362,7 @@ class SimStandby:
         return "" if self.cluster is None else f"; the standby: {self.cluster.states()}, opened: {self.epoch}"
 
     def is_caught_up(self) -> bool:
-        """Return whether the takeover is complete and the successor's nodes have caught up, or the run has no
-        successor."""
+        """Return whether the takeover is done and the new cluster has caught up. True if the run has no failover."""
         return not self.is_used or (self._is_back and self.cluster is not None and self.cluster.is_caught_up())
 
     def unrepaired(self) -> list[str]:
@@ -400,7 +396,7 @@ class SimStandby:
                 is_kept = now is not None and now.timestamp == then.timestamp
                 if now is None:
                     lost.add(then.id)
-                # Take an audit event's time from its id, because its `timestamp` is that of the previous entry.
+                # An audit event's real time is in its id, because its `timestamp` is that of the previous log entry.
                 time = (
                     AuditRecord.of(then.id, then.reference).time
                     if then.debit_account == AUDIT_ACCOUNT

@@ -92,7 +92,7 @@ class FaultInjector:
         self._is_over = False
         self._has_missed = False
         self._last: list[Fault] = []
-        # The last faults must not kill this node, because its memory holds the only good copy of some data.
+        # The faults at the end of a run must not kill this node, whose memory holds the only good copy of some data.
         self._spared: SimNode | None = None
 
     def start(self, faults: Sequence[Fault]) -> None:
@@ -163,8 +163,7 @@ class FaultInjector:
         return _Restart(names, self._on_restart)
 
     def _kill(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Kill the victim now. Sometimes wait instead until a node starts or finishes fetching a snapshot, and then
-        kill the leader or all other nodes."""
+        """Kill the victim now, or else kill the leader or all others when a node begins or ends a snapshot fetch."""
         if fault.at_s != AT_THE_END_S and rng.random() < 0.25:
             activity, after_s = rng.choice([FETCH, FETCHED]), rng.uniform(0.0, 0.02)
             for other in self._members:
@@ -351,7 +350,7 @@ class FaultInjector:
     # ---- disk faults
 
     def _slow(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """Slow down the victim's fsyncs now, or each node's from its next snapshot on, to slow its log compaction."""
+        """Slow the victim's fsyncs now, or else slow every node's from its next snapshot on, to delay compaction."""
         high = rng.choice([0.02, 0.1, 0.3])
         if rng.random() < 0.5:
             member.slow_disk((high / 4, high))
@@ -520,7 +519,7 @@ class FaultInjector:
 
     def _clock(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         if member.world.site.suspend is SuspendKind.VM_PAUSE:
-            # Skip the fault: only the wall clock reveals a VM pause, so raftpay promises nothing if it is wrong too.
+            # Only the wall clock reveals a VM pause, so raftpay makes no promise if that clock is also wrong.
             return self._miss()
         return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s) or self._miss()
 
@@ -541,7 +540,7 @@ class FaultInjector:
         leader = leader_of(self._members)
         member.wipe()
         if fault.at_s == AT_THE_END_S and leader is not None and leader is not member and rng.random() < 0.3:
-            # The leader's snapshot is damaged below. Cancel its pending crashes, as only its memory can make a new one.
+            # Keep the leader from crashing: once its snapshot is damaged below, only its memory can make a new one.
             leader.disk.interrupt(0, None)
             leader.triggers.clear()
             self._spared = leader
@@ -575,8 +574,7 @@ class FaultInjector:
 
 
 class _Restart:
-    """A callable that restarts the nodes which a fault took down. Until it is called, the nodes in `holds` stay
-    down."""
+    """A callable that restarts the nodes which a fault took down. The nodes in `holds` stay down until then."""
 
     def __init__(self, names: list[str], on_restart: Callable[[str], None]) -> None:
         self.holds = tuple(names)

@@ -23,8 +23,7 @@ from raftpay.ledger.types import Account
 # Of the runs that allow the fault kind "full", this fraction ends with all disks full.
 SHARE: Final = 0.1
 LASTS_S_MAX: Final = 90.0
-# The disks are filled only after this delay, so that nodes can first reserve again the emergency disk space that
-# earlier faults used up.
+# Wait this long before filling the disks, so that nodes can restore the emergency space that earlier faults used up.
 _CALM_S: Final = 0.3
 _DEADLINE_S: Final = 15.0
 _NEIGHBOUR_EVERY_S: Final = 0.2

@@ -145,8 +145,7 @@ class JournalObserver(Protocol):
 
 
 class WatchedJournal(Journal):
-    """A journal that reports appends and truncations to the invariants, and checks that synced data is really
-    on disk."""
+    """A journal that reports appends and truncations for checking, and checks that synced data is really on disk."""
 
     name = ""
     invariants: JournalObserver | None = None
@@ -158,7 +157,6 @@ class WatchedJournal(Journal):
     _held_before = 0
     # Is called with "cut", "reset" or "compact" when the journal starts that activity.
     on_activity: Callable[[str], None] = staticmethod(lambda activity: None)
-    # Returns the node's commit index.
     commit_index: Callable[[], int] = staticmethod(lambda: 0)
     # Returns the term that is saved on the node's disk.
     current_term: Callable[[], int] = staticmethod(lambda: 0)

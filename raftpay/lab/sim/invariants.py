@@ -120,7 +120,7 @@ class RaftInvariants:
         payload = entry[0]
         if payload[:1] == MEMBERS and (index, term) not in self.entries:
             before = self.configurations.get(journal.name, (0, {}))[0]
-            # `commit_max` lacks the commits of the current loop iteration, so also use the node's own commit index.
+            # The previous membership change must be committed. `commit_max` can lag, so also use the node's own index.
             if before > max(self.commit_max, journal.commit_index()):
                 raise self.trace.violated(
                     "one change of members at a time",
@@ -275,7 +275,7 @@ class RaftInvariants:
             )
 
     def restored(self, process: CheckedProcess, index: int, digest: str) -> None:
-        """Check and record the digest of a ledger restored from a snapshot. The run's end compares it with the log."""
+        """Check that a restored snapshot is committed, is no step back, and has the same digest on every node."""
         if index > self.commit_max:
             raise self.trace.violated(
                 "state machine safety",
@@ -333,7 +333,7 @@ class RaftInvariants:
         ]
 
     def check_iteration(self, process: CheckedProcess) -> tuple[int, int, int, int]:
-        """Check any new election, membership or commit after an iteration of a node's event loop.
+        """Check Raft's safety rules for any election, membership change or commit in a node's last loop iteration.
 
         Return the node's role, term, commit index and membership index. If none of them changed, nothing is checked.
         """
@@ -390,8 +390,7 @@ class RaftInvariants:
             )
 
     def _elected(self, process: CheckedProcess, term: int) -> None:
-        """Check a new leader for a majority of votes, election safety (Raft paper 5.2) and leader completeness
-        (5.4)."""
+        """Check that a new leader won a majority, is alone in its term, and has all commits (Raft paper 5.2, 5.4)."""
         self.counts.elections += 1
         voters = {name: member for name, member in process.raft.members.items() if member.is_voter}
         votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voters.items()}
@@ -412,8 +411,7 @@ class RaftInvariants:
                 )
 
     def _commit(self, process: CheckedProcess, index: int) -> None:
-        """Check that all nodes commit the same entry at this index (Raft paper 5.4.3), and that a majority has fsynced
-        it."""
+        """Check that all nodes commit the same entry at this index (Raft paper 5.4.3), fsynced by a majority."""
         journal = process.journal
         term = journal.term_at(index)
         known = self.committed.get(index)

@@ -68,8 +68,7 @@ class SpanningAnswer:
         return self._is_rest_seen and not self._unseen
 
     def compare(self, ledger: Ledger, answer: bytes) -> None:
-        """Note which parts of the sent answer match the state `ledger`. `answer` is what the query gives in
-        that state."""
+        """Note which parts of the answer that was sent agree with `answer`, the query's result on `ledger`."""
         self._is_rest_seen |= _without_statuses(msgspec.msgpack.decode(answer), set()) == self._rest
         for found in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unseen))):
             listed = ledger.query_transfers(TransferQuery(time_from=found.timestamp, time_to=found.timestamp)).items
@@ -171,7 +170,7 @@ class RequestHistory:
         return self._floors[before - 1][1] if before else 0
 
     def answered(self, attempt: Attempt, result: object) -> None:
-        """Record and check the answer to a write. `result` starts with the ledger time and the result numbers."""
+        """Record a write's answer, and check its order in time. `result` starts with the ledger time and results."""
         assert isinstance(result, tuple)
         attempt.time, attempt.results = result[:2]
         attempt.answered_s = self._trace.now_s()
@@ -183,7 +182,7 @@ class RequestHistory:
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
     def seen(self, query: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
-        """Record and check the answer to a query. `time` and `index` identify the ledger state that the query saw."""
+        """Record a query's answer, and check that it is not stale. `time` and `index` identify the state it saw."""
         query.response, query.time, query.index = response, time, index
         self._note_answer(query, is_late_enough=time >= query.floor)
 
@@ -200,8 +199,7 @@ class RequestHistory:
             self._floors.append((self._trace.now_s(), self.floor))
 
     def close(self, time: int) -> None:
-        """Record that another cluster took over at this ledger time. Acknowledging a later write is then a
-        violation."""
+        """Record that another cluster took over at this ledger time, so no later write may be acknowledged here."""
         self._end = time
 
     def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:

@@ -28,8 +28,7 @@ RETIRES_S = (0.2, 3.0)
 
 
 class MembershipChanger:
-    """Adds and removes nodes as an operator would. The cluster never shrinks below `voters_min`, its initial
-    voter count."""
+    """Adds and removes nodes as an operator would, never going below `voters_min`, the initial number of voters."""
 
     def __init__(
         self, schedule: SimScheduler, members: Sequence[SimNode], invariants: RaftInvariants, voters_min: int

@@ -68,8 +68,7 @@ class TimingChecker:
             self._majority_s = None
 
     def hung_up(self, raft: RaftNode, peer: str) -> None:
-        """Record that a peer closed its connection. If that peer was the leader, the node may grant pre-votes
-        at once."""
+        """Record that a peer closed its connection. If it was the leader, this node may now grant pre-votes."""
         if peer == raft.leader:
             self._leader_s = float("-inf")
 
@@ -139,7 +138,7 @@ class MessageChecker:
         self._given: Counter[tuple[str, int, str, str]] = Counter()
 
     def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
-        """Check a read-index request or a file chunk that a node is about to send."""
+        """Check that an outgoing message neither reuses a read-index number nor resends a file too often."""
         match message:
             case ReadIndex():
                 self._check_read_number(process.name, message.number)

@@ -162,8 +162,7 @@ class ApplicationGenerator:
             transfer, result = self._client_history.last_refused
             self._client_history.note_repeat([transfer])
             outcome = await client.create_transfer(transfer)
-            # A retry must repeat the first refusal's reason. It may be None if the client ran out of time to look it
-            # up.
+            # A retry must report the first refusal's reason, or None if the client had no time to look it up.
             is_right = outcome.result is CreateTransferResult.ID_ALREADY_FAILED and outcome.reason in (result, None)
             self._client_history.check_retry(transfer, outcome, is_right=is_right)
 

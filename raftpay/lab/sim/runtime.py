@@ -210,7 +210,6 @@ class NodeLoop(asyncio.AbstractEventLoop):
         return end
 
     def boot_clock_ns(self) -> int:
-        """Read this machine's CLOCK_BOOTTIME."""
         return int((self.time() + (self.suspended_s - self._boot_missed_s) * self.rate) * 1e9)
 
     def die(self) -> None:
@@ -228,7 +227,6 @@ class NodeLoop(asyncio.AbstractEventLoop):
         self.stalls = (readings, seconds)
 
     def spend(self, seconds: float) -> None:
-        """Make the current iteration take `seconds` longer."""
         self.spent_s += seconds
 
     def _arm(self) -> None:

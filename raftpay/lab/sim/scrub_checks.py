@@ -64,7 +64,7 @@ class WatchedScrubbing(Scrubber):
         self._name, self._journal, self._invariants, self._on_whole = name, parts.journal, invariants, on_whole
         # For each file found damaged, the number of disk faults up to then, and the file's undamaged content.
         self._found: dict[str, tuple[int, bytes | None]] = {}
-        # The disk's count of faults, and whether the current file was damaged, as of when the scrubber began that file.
+        # Recorded as the scrubber starts on a file: the disk's fault count, and whether that file is damaged.
         self._looked = (0, False)
 
     @property

@@ -41,7 +41,7 @@ SNAPSHOT_OPTIONS: Final = SnapshotOptions(
     log_bytes_max=4 * 1024, tail_bytes=1024, chunk_bytes=1500, rate_bytes_s=1 << 20, pin_log_bytes_max=64 * 1024
 )
 LONG_TAIL_BYTES: Final = 1 << 20
-# With SEALED a run seals several history segments, and with UNSEALED it seals none.
+# These history sizes make a run move several segments of transfers to disk (SEALED), or none (UNSEALED).
 SEALED: Final = WindowSizes(block_entries=16, segment_entries=64)
 UNSEALED: Final = WindowSizes(block_entries=512, segment_entries=1 << 16)
 # This history cache fits only one page and the Bloom filters of two segments, so that most reads go to disk.
@@ -85,7 +85,7 @@ class SimSettings:
     # The storage options. They differ by run, to vary where a leader reads old entries from (memory, disk or a
     # snapshot), whether history is sealed, where row numbers start, and whether disks are scrubbed.
     replica: ReplicaOptions
-    # Its limit on commands in flight differs by run, so that an isolated leader logs one conflicting entry or many.
+    # The commit options. Their limit on commands in flight varies, so a cut-off leader logs one stale entry or many.
     commit: CommitConfig
 
     @classmethod

@@ -54,8 +54,6 @@ SHORTER_REQUESTS: Final = (50, 150)
 
 @dataclass(frozen=True, slots=True)
 class SimPlan:
-    """The parameters of one simulator run."""
-
     seed: int
     nodes: int = 3
     requests: int = 300
@@ -66,7 +64,7 @@ class SimPlan:
     scenario: BackupScenario | None = None
     # Whether the seed may give the cluster a spare node.
     spares: bool = False
-    # Tests set this to False if their seeds reach the tested situation only in a run without card requests.
+    # A test sets this to False to keep card requests out of a run, if they would change what its seed provokes.
     may_use_cards: bool = True
     # If true, the run always has a backup, and that backup is synchronous.
     is_synchronous: bool = False
@@ -87,8 +85,6 @@ class SimPlan:
 
 @dataclass(slots=True)
 class SimOutcome:
-    """The result of one simulator run."""
-
     plan: SimPlan
     # The name of the violated property, or "" if the run passed. `what` has the details.
     violation: str = ""
@@ -103,7 +99,6 @@ class SimOutcome:
 
     @property
     def answered(self) -> int:
-        """Return the number of requests that were answered in the run."""
         return self.counts.answered
 
 
@@ -240,7 +235,6 @@ class Simulation:
         return counts
 
     def close(self) -> None:
-        """Stop all tasks of all simulated nodes and clients."""
         self.cluster.close()
         self.standby.close()
         self.trials.close()
@@ -346,8 +340,7 @@ class Simulation:
 
 @contextmanager
 def without_logs_and_gc() -> Iterator[None]:
-    """Disable logging and the cyclic garbage collector. The collector would take a fifth of the time and free
-    little."""
+    """Disable logging, and the cyclic garbage collector, which would take a fifth of the time and free little."""
     disabled, is_collecting = logging.root.manager.disable, gc.isenabled()
     logging.disable(logging.CRITICAL)
     gc.disable()

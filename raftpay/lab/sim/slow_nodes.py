@@ -62,8 +62,8 @@ class StepAsideChecker:
 
     def received(self, peer: str, ping: Ping) -> None:
         if ping.health.aside_s is not None:
-            # A ping says how long ago the peer stepped aside. It may be stale or delayed, which makes the estimate too
-            # late. So keep the earliest estimate for the same handover.
+            # Estimate when the peer last handed over leadership. A delayed ping makes that estimate too late, so keep
+            # the earliest estimate for the same handover.
             at_s, known_s = self._trace.now_s() - ping.health.aside_s, self._known_s.get(peer, float("-inf"))
             self._known_s[peer] = at_s if at_s > known_s + APART_S else min(at_s, known_s)
 

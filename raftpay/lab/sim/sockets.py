@@ -72,7 +72,7 @@ class Socket(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closed
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: asyncio declares these types so
+    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: asyncio's own signature uses it
         if name == "peercert":
             return _CERTIFICATE
         return self.peer if name == "peername" else default

@@ -48,7 +48,10 @@ def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: 
 def check_change(
     invariants: RaftInvariants, layout: SpareLayout, leader: SimProcess, after: Members, configured: int
 ) -> None:
-    """Check a new membership `after` that the leader is logging. `configured` is the initial number of voters."""
+    """Check that the new membership `after` changes at most one voter, and keeps at least `configured` voters.
+
+    A spare may replace only a long-silent voter, never during a pause, and never so that a zone gains a majority.
+    """
     before, trace = leader.raft.members, invariants.trace
     if len({*voters(before)} ^ {*voters(after)}) > 1:
         raise trace.violated("one voter changes at a time", f"{voters(before)} become {voters(after)}")

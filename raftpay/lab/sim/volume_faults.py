@@ -27,8 +27,8 @@ KINDS: Final = {
 ALL_SHARE: Final = 0.3
 # Within this time, a peer must tell a node that it is running on an old copy of its data.
 NOTICED_S: Final = 1.5
-# An old copy is put back only once some other node can tell that it lacks entries. The fault waits this long for that,
-# which allows for one connection attempt to time out (3 s).
+# The fault swaps in an old disk copy only once another node can tell that the copy lacks entries. It waits up to this
+# long for such a node, which allows for one connection attempt to time out (3 s).
 PUT_BACK_S: Final = 4.0
 POLL_S: Final = 0.01
 
@@ -132,8 +132,7 @@ class VolumeFaults:
         for member, volume, rng in self._copies:
             knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
             if knowing is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
-                # `knowing` has to tell the node that its copy is old, so cancel any stall or crash that is pending for
-                # it.
+                # Cancel any pending stall or crash of `knowing`, which must tell the node that its disk is old.
                 assert knowing.process is not None
                 knowing.process.loop.stalls = None
                 knowing.disk.interrupt(0, None)

@@ -177,7 +177,6 @@ class Workload:
             self.schedule.after(0.0, self._restart, program)
 
     def end(self) -> None:
-        """Stop all tasks of all client processes."""
         for program in self._programs:
             program.loop.die()
 

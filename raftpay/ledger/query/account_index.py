@@ -29,7 +29,7 @@ class AccountIndex:
         self._metadata: list[str] = []
 
     def rows(self, keys: Sequence[Key]) -> Slices[Sequence[int]]:
-        """Update the index, and return the ascending account numbers of the key that has the fewest accounts.
+        """Update the index, pick the key in `keys` with the fewest accounts, and return their numbers, ascending.
 
         The result is the index's own list, so it is valid only until the calling generator yields again.
         """

@@ -175,8 +175,7 @@ class ChangeFeed:
                 break
             capacity = min(limit - page.count, last - sum(page.at))
             if chains is None and page.at.row < self.extent.row:
-                # Read only a few rows at first, or if the page has much metadata. Such a page fills up quickly, and
-                # further rows would be read in vain.
+                # Metadata fills a page quickly, so read few rows if the page has much of it or is still empty.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
                 chains = yield from self._chains(page, count if prefix or since else min(count, capacity), prefix)
             elif chains is None or self._is_account_next(page.at, chains):
@@ -193,7 +192,7 @@ class ChangeFeed:
         return since
 
     def _first_action_time(self, at: LedgerPosition) -> Slices[int]:
-        """Return the time of the ledger's first admin action if the next account was opened by it, and else 0.
+        """If the ledger's first admin action opened the next account, return that action's time. Otherwise return 0.
 
         The audit log's accounts are stored with the time 0 in an empty ledger, so that older accounts can be imported.
         Before command version 6 their events showed that time too, and published events must not change.
@@ -233,7 +232,7 @@ class ChangeFeed:
         return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
 
     def _next_account_row(self, at: LedgerPosition) -> int:
-        """Return a row number such that no account is opened between position `at` and that row."""
+        """Return the row number up to which the feed can advance from `at` without passing an account's opening."""
         accounts, v4_start = self._tables.accounts, self._v4_start
         if at.account == len(accounts):
             return self.extent.row
@@ -320,8 +319,8 @@ class _Page:
         """Return the row number before which to stop adding rows, given that `capacity` more events fit in the page."""
         start, columns = self.at.row - chains.first, chains.columns
         if since:
-            # Find the last chain that ends before the time `since`. Stop at account changes and audit events, because
-            # their real time may be later than the timestamp of their row.
+            # Find the last linked chain that ends before the time `since`. Stop at account changes and audit events,
+            # because their real time may be later than the timestamp of their row.
             audit_row, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
             times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
             while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != audit_row:

@@ -188,9 +188,9 @@ class RowHistory:
             transfers.prefetched_newest.update((yield from self.last_successors(named)))
 
     def _prefetch_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
-        """For each transfer that the command reverses, load the transfer that it reversed itself, and so on back.
+        """If the command reverses a reversal, load that reversal's target from disk, then its target, and so on.
 
-        Returns the numbers of those rows on disk whose net refunded amount the command may change.
+        Returns the numbers of the rows on disk whose net refunded amount the command may change.
         """
         transfers, old = self._tables.transfers, list[int]()
         level = list(filter(None, map(transfers.find, dict.fromkeys(refunded_ids))))
@@ -264,8 +264,8 @@ class RowHistory:
         tables, transfers, found = self._tables, self._tables.transfers, dict[str, LedgerRow]()
         old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
         ended = (row.id for row in old if not is_successor(row.flags) and not tables.pendings.is_open(row.link))
-        # For each hold, track the binary search's bounds: the highest row suffix that exists, and the lowest that does
-        # not. An upper bound of 0 means that it is not known yet.
+        # A changed hold has rows "ID 1", "ID 2", and so on. For each hold, track the highest number known to exist, and
+        # the lowest known not to exist (0 until one is found).
         bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if tables.uses_cards else {}
         while bounds:
             some = islice(bounds.items(), ROWS_PER_SLICE)
@@ -323,7 +323,7 @@ class RowHistory:
         return list(map(found.get, ids))
 
     def _find_dropped(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
-        """Look the ids up among the rows and failed ids that have left memory."""
+        """Look the ids up among the transfers and refused ids that are no longer in memory."""
         candidates = yield from self._sealed.may_contain(ids, segments=self._tables.transfers.base_segment)
         return (yield from self._find_candidates(candidates)) if candidates else {}
 

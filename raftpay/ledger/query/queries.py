@@ -468,7 +468,7 @@ class Queries:
         return answer, write_cursor(_HISTORY, answer.next_row, newest_first=newest_first)
 
     def _row_after(self, account: int, time: int) -> Slices[int]:
-        """Return the row number after the account's last row at or before `time`."""
+        """Return 1 + the row number of the account's last transfer row at or before `time`."""
         transfers = self._tables.transfers
         if time < 0:
             return transfers.first_number

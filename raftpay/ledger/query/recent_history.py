@@ -1,6 +1,7 @@
-"""Rows in memory have no index for references or metadata. They fill at most a few segments, and each block's column is
-Rows in memory have no index for references or metadata, so payments need not update one. A search scans each block's
-column as one piece of memory. Memory has at most a few segments, so that is about as fast as an index on disk.
+"""Answers queries about the transfer rows that are still in memory.
+
+These rows have no index for references or metadata, so payments need not update one. A search scans each block's column
+in one piece. Memory has at most a few segments, so that is about as fast as an index on disk.
 """
 
 from array import array

@@ -100,7 +100,7 @@ def value_page(
 
     booked = {(calendar.day_of(one.ledger_row.timestamp), one.ledger_row.row): one.ledger_row for one in page.rows}
     late = {(one.value_date, one.row): one for one in dated if is_late(one)}
-    # Both lists, the booked and the back-dated rows, are complete only before this (day, row). The page must end there.
+    # End the page at the first (day, row) where either read stopped: that of booked rows, or of back-dated rows.
     horizon = min(rest or _END, _END if page.next_row is None else (max(booked, default=(-1, 0))[0], page.next_row))
     booked = {place: one for place, one in booked.items() if not is_late(one) and not one.flags & MOVES_NOTHING}
     taken = sorted(place for place in (*booked, *late) if place < horizon)[:limit]
@@ -175,7 +175,7 @@ class PartialSum:
         at.looks_up = at.looks_up or (yield from self._is_far_behind(at, _LOOKUP_WORK))
         yield from self._look_up(at) if at.looks_up else self._add_present(at)
         if len(self.sums) >= _LINES_MAX:
-            # The reply is full, so subtracting a row costs as much as a lookup. Compare both methods at that price.
+            # The reply is full. From now on, look past balances up if fewer accounts than rows are left.
             at.looks_up = at.looks_up or (yield from self._is_far_behind(at, 1))
         yield from self._add_back_dated(at)
         return at if at.account < self._accounts.stop or at.late else None
@@ -241,7 +241,7 @@ class PartialSum:
     def _add_present(self, at: SumProgress) -> Slices[None]:
         transfers, stop = self._tables.transfers, self._accounts.stop
         while at.account < stop and self._has_room:
-            # Require each round to gain _STEP rows on the newest row, so that the sum catches up under any load.
+            # Subtract _STEP more rows than arrive during each yield, so that the sum catches up under any write load.
             behind_max = max(0, len(transfers) - at.row - _STEP)
             yield
             while len(transfers) - at.row > behind_max and self._has_room:

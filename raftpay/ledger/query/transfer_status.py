@@ -126,8 +126,7 @@ class TransferStatusReader:
         return None
 
     def _rows_from(self, first: int) -> tuple[Sequence[int], RowColumns] | None:
-        """Return the row numbers and columns of the first block, or remnant of a dropped block, that has a hold at row
-        `first` or later."""
+        """Return (row numbers, columns) of the first group of rows in memory with a hold from row `first` on."""
         transfers = self._tables.transfers
         if (part := transfers.retained.part_from(first)) is not None:
             return part.rows, part.cells

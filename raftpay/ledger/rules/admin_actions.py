@@ -164,7 +164,7 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
     if "force" in entry.extra:
         tables.use_cards()
     if entry.withheld or "relay" in entry.extra:
-        # Nodes before command version 5 would misread this role. Storing any setting prevents a downgrade to them.
+        # Nodes before command version 5 would misread these rights. Storing any setting prevents a downgrade.
         tables.settings.put("access/withholds", b"yes")
 
 

@@ -100,7 +100,7 @@ def _record_once(tables: LedgerTables, event: AuditEvent, time: int, version: in
 
 
 def _is_well_formed(step: Step, version: int) -> bool:
-    """Return whether an operation to replay passes the format checks that ordinary requests get elsewhere."""
+    """Return whether an operation to replay has a valid caller name and shape, such as exactly one linked chain."""
     request = step.request
     if len(request.by) > ID_LENGTH_MAX or not (request.by.isascii() and request.by.isprintable()):
         return False
@@ -263,7 +263,7 @@ class _Transfers(TransferCreator):
         return opened_at < event.timestamp < time and not super()._regresses(event)
 
     def _regresses(self, event: Transfer) -> bool:
-        """Accept any timestamp. An import that gets the current time may rightly have the same one as an expiry."""
+        """Never refuse an import as too old. In a replay it may get the current time, which an expiry may have too."""
         return False
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:

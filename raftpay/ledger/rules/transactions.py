@@ -131,7 +131,7 @@ class TransactionCreator:
         ]
 
     def _is_partly_captured(self, legs: Sequence[LedgerRow]) -> bool:
-        """Return whether a later request has captured part of a hold that these legs placed.
+        """Return whether a later request has captured part of a hold that was placed by one of these legs.
 
         Such a transaction cannot be reversed, because voiding the rest of the hold would not undo the capture.
         """
@@ -167,8 +167,7 @@ class TransactionCreator:
         return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
 
     def _compare(self, event: Transaction, note: LedgerRow) -> CreateTransferResult:
-        """Compare the transaction with the stored row of the same id. Return EXISTS for a retry, else the
-        difference."""
+        """Return EXISTS if the transaction matches the stored row with its id, or else the first difference."""
         if note.flags != NOTE:
             return _R.ID_BELONGS_TO_A_TRANSFER
         known = note_details(note)
@@ -219,7 +218,7 @@ def _is_misplaced(leg: Transfer) -> bool:
 
 
 def _check_form(event: Transaction) -> _Verdict:
-    """Run the checks that need only the transaction itself. Each leg's own fields are checked when it is applied."""
+    """Check the metadata, the conditions, and the legs' count, flags and dates. Other leg fields are checked later."""
     if not is_valid_metadata(event.metadata):
         return _R.METADATA_INVALID, 0
     if bool(event.legs) == bool(event.reverses) or len(event.legs) > LEGS_MAX:

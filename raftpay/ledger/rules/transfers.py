@@ -367,7 +367,7 @@ class TransferCreator:
         return self._check_limits(hold.debit, hold.credit, amount - hold.amount, flags, 0)
 
     def _check_final(self, hold: LedgerRow, amount: int) -> CreateTransferResult:
-        """Check a post that closes accounts permanently. Nothing can reopen them, so no money may be left in them."""
+        """Refuse a post that closes an account permanently if money or holds would remain, or an account is closed."""
         accounts = self._accounts
         if accounts.guards[hold.debit] & CLOSED and not hold.flags & CLOSING_DEBIT:
             return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED

@@ -25,7 +25,7 @@ from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column, RowBlock
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 
-# Accounts are added to the running hash in blocks of this size.
+# Accounts are added to the running hash in groups of this size.
 ACCOUNTS_FOLDED: Final = 4096
 DIGEST_BYTES: Final = 32
 # The full digest yields after hashing this many bytes, which takes about a millisecond.
@@ -126,7 +126,7 @@ class StateHasher:
 
     @property
     def turns(self) -> int:
-        """Return how many calls of `sample`, with consecutive turns, cover the whole mutable state."""
+        """Return how many consecutive calls of the rotating digest `sample` cover the whole mutable state."""
         accounts, pendings = len(self._tables.accounts), len(self._statuses)
         return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
 

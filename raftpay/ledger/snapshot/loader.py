@@ -151,7 +151,7 @@ class _SnapshotLoader:
         block.pad()
 
     def finish(self) -> LoadedTables:
-        """Rebuild the indexes, check the tables, and return them. All parts must have been added."""
+        """Once all messages are added, rebuild the indexes, check that the tables agree, and return them."""
         head, tables = self._head, self._tables
         tables.transfers.last_timestamp, tables.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
         tables.transfers.is_out_of_order, tables.transfers.expiries = head.is_out_of_order, head.expiries
@@ -187,7 +187,7 @@ class _SnapshotLoader:
             accounts.names.update(accounts.ids)
 
     def _join_blocks(self) -> None:
-        """Add the blocks to the tables, check that each starts where the previous one ends, and index their holds."""
+        """Add the blocks of rows to the tables, check that they leave no gaps, and index their holds."""
         transfers, head = self._tables.transfers, self._head
         for block in self._blocks:
             if block.is_plain:
@@ -269,7 +269,7 @@ class _SnapshotLoader:
             raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
 
     def _check_pendings(self) -> None:
-        """Check that the holds kept from dropped blocks are exactly the open ones, and rebuild the expiry queue."""
+        """Check that the snapshot has exactly the open holds among its old rows, and rebuild the expiry queue."""
         pendings, transfers = self._tables.pendings, self._tables.transfers
         # Check in small pieces, because one call over ten million statuses would hold the GIL for a tenth of a second.
         known = bytes(range(EXPIRED + 1))

@@ -103,7 +103,7 @@ class RowsPart(Struct, frozen=True, array_like=True, tag=3):
 
 
 class RunsPart(Struct, frozen=True, array_like=True, tag=11):
-    """The run-length encoded text columns of the next RowsPart that are newer than command version 1."""
+    """The run-length encoded text columns, added after command version 1, for the rows in the next RowsPart."""
 
     columns: list[tuple[bytes, list[str]]]
 
@@ -145,15 +145,14 @@ class FailedPart(Struct, frozen=True, array_like=True, tag=4):
 class StatusesPart(Struct, frozen=True, array_like=True, tag=5):
     """The statuses of a range of holds, one byte each.
 
-    Since snapshot version 5, holds from dropped blocks have no status here, because a snapshot keeps only the open
-    ones.
+    Since snapshot version 5, it omits the holds whose rows are on disk, because only open ones are kept from there.
     """
 
     statuses: bytes
 
 
 class RetainedHoldsPart(Struct, frozen=True, array_like=True, tag=6):
-    """Some open holds from blocks that have left memory. Each row has only the fields of the snapshot's version."""
+    """Some open holds whose blocks of transfer rows are only on disk. Each has the fields of the snapshot's version."""
 
     movements: list[LedgerRow]
 

@@ -57,7 +57,6 @@ class SegmentBoundary(Struct, frozen=True):
     row: int
     failed: int
     accounts: int
-    # The ledger's time at this point.
     time: int
     # A copy of all accounts' balances at this point. Its arrays are reused only once nothing refers to them.
     balances: BalanceColumns
@@ -148,7 +147,7 @@ class RowWindow:
         )
 
     def _has_only_posted(self) -> bool:
-        """Return whether no account was opened, and no row with a flag was added, since the last segment boundary."""
+        """Return whether the current segment has only ordinary transfers: no row with a flag, and no new account."""
         transfers, last = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[last.block - transfers.dropped_blocks :]
         return last.accounts == len(self._tables.accounts) and all(block.is_plain for block in blocks)
@@ -257,7 +256,7 @@ class RowWindow:
                 break
 
     def count_needless_blocks(self) -> int:
-        """Return how many of the oldest blocks a snapshot can omit, as they are on disk and have no open hold."""
+        """Return how many of the oldest blocks of rows are on disk and have no open hold. Snapshots omit them."""
         transfers = self._tables.transfers
         sealed = transfers.blocks[: self.boundaries[0].block - transfers.dropped_blocks]
         open_among = self._tables.pendings.open_among
@@ -265,7 +264,7 @@ class RowWindow:
         return next(kept, len(sealed))
 
     def _drop_block(self) -> None:
-        """Free the oldest block, but keep its open holds in memory."""
+        """Free the oldest block of transfer rows, but keep its open holds in memory."""
         transfers = self._tables.transfers
         block = transfers.take_first_block()
         if not block.pending_rows:

@@ -71,8 +71,7 @@ class SnapshotBuffers:
                 buffer.frombytes(bytes(lacking * buffer.itemsize))
 
     def lend(self, columns: Sequence["array[int]"]) -> list["array[int]"]:
-        """Return copies of the columns, which the caller may use until `give_back`. They may have extra trailing
-        values."""
+        """Return copies of the columns, valid until `give_back`. A copy may have extra values at its end."""
         if self._is_lent:
             return [column[:] for column in columns]
         self._is_lent = True
@@ -146,8 +145,8 @@ class LedgerSnapshot:
         return map(packed_message, self._messages())
 
     def _messages(self) -> Iterator[Struct]:
-        # Raise the snapshot's version if a full block uses newer columns. The constructor checked only the block that
-        # was being filled; full blocks never change, so their check could wait until now.
+        # Raise the snapshot's version if a full block of rows uses newer columns. The constructor checked only the
+        # block that was being filled, because full blocks never change and can be checked later.
         closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
         yield structs.replace(self._head, version=row_version + 1)
@@ -177,7 +176,7 @@ class LedgerSnapshot:
             yield from self._block(block, row_version)
 
     def _retained_holds(self, row_version: int) -> Iterator[RetainedHoldsPart]:
-        """Yield the open holds of blocks that have left memory.
+        """Yield the open holds that were kept in memory when their blocks of transfer rows were freed.
 
         There may be a million of them, so they are encoded straight from their columns, without LedgerRow objects.
         """

@@ -87,8 +87,7 @@ class Accounts:
         self.changed_metadata: dict[int, str] = {}
         # The accounts whose metadata has changed since the search index last read it. This is not replicated state.
         self.stale: dict[int, None] = {}
-        # Balances are in minor units, from 0 to 2^63-1. Pending plus posted debits, or credits, also stay in that
-        # range.
+        # Balances are in minor units, from 0 to 2^63-1. On each side, pending plus posted also stays in that range.
         self.debits_pending = array("q")
         self.debits_posted = array("q")
         self.credits_pending = array("q")
@@ -169,8 +168,8 @@ class Accounts:
 
 
 CHECKPOINT_ROWS: Final = 32
-# Old row numbers are removed from all accounts only once per this many drops of segments from memory. A pass over all
-# accounts costs more than keeping the old numbers a little longer.
+# Row numbers that are now on disk are removed from all accounts' lists only every this many times that segments leave
+# memory. A pass over all accounts costs more than keeping the old numbers a little longer.
 _MOVES_PER_TRIM: Final = 8
 # `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost, and is computed twice per transfer.
 CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
@@ -248,7 +247,7 @@ class AccountHistories:
         rows.pop()
 
     def replay(self, block: RowBlock) -> None:
-        """Apply the block's rows to the balances and histories. This is used when a snapshot is loaded."""
+        """Apply a block of transfer rows to the accounts' balances and row lists, while a snapshot is loaded."""
         debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
         columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
         for row, (debit, credit, flags, amount, reserved) in enumerate(zip(*columns, strict=True), block.first):
@@ -267,14 +266,14 @@ class AccountHistories:
     # Trimming rows that have left memory.
 
     def begin_with(self, opening: BalanceColumns) -> None:
-        """Set the balances from which the histories in memory start: those after the last segment that left memory."""
+        """Set the balances from which the rows in memory start: those after the last segment that was freed."""
         self.opening = opening
         self._moves += 1
         if self._moves == _MOVES_PER_TRIM:
             self.untrimmed, self._moves = len(self.rows), 0
 
     def trim(self, count: int) -> None:
-        """Remove dropped rows from the histories of up to `count` more accounts. Call only between commands."""
+        """Remove rows that are now on disk from up to `count` more accounts. Call only between commands."""
         first = self._next_trimmed if self._next_trimmed < len(self.rows) else 0
         end = min(first + min(count, self.untrimmed), len(self.rows))
         base = self._transfers.base
@@ -332,8 +331,7 @@ class AccountHistories:
         return timestamp
 
     def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
-        """Return the account's balances after each of the given rows. `positions` are ascending indexes into
-        its rows."""
+        """Return the account's balances after the rows at `positions`, ascending indexes into its row list."""
         rows, checkpoints = self.rows[account], self.checkpoints.get(account)
         answers: list[Balances] = []
         balances, done = self._opening_of(account), self.first_live(account)

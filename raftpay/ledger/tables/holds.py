@@ -217,7 +217,7 @@ class PendingTable:
 
 
 class RetainedPart:
-    """The holds that stay in memory after their block was dropped, in order of row number.
+    """The holds that stay in memory after their block of transfer rows was freed, in order of row number.
 
     `rows` has their row numbers, and `cells.links` their hold numbers.
     """
@@ -239,42 +239,39 @@ class RetainedPart:
 
 
 class RetainedHolds:
-    """Keeps the open holds of blocks that have left memory, in one part for each block."""
+    """Keeps open holds in memory after their blocks of transfer rows are freed. Each block's holds form one *part*."""
 
     __slots__ = ("_open_counts", "_parts", "first_rows", "first_slots", "shrinks", "thinned")
 
     def __init__(self) -> None:
-        # There is one part per dropped block that has open holds, in row order.
         self._parts: list[RetainedPart] = []
-        # How many holds of each part are still open.
+        # For each freed block of rows, how many of its holds are still open.
         self._open_counts: list[int] = []
         # The first row number and first hold number that each part had when it was added, for binary search.
         self.first_rows: list[int] = []
         self.first_slots: list[int] = []
         # The indexes of the parts in which holds have ended since the last `shrink`.
         self.thinned: set[int] = set()
-        # Counts how often ended holds were removed from a part, so that a suspended query notices that rows left
-        # memory.
+        # Counts the removals of ended holds, so that a suspended query can notice that rows have left memory.
         self.shrinks = 0
 
     def __bool__(self) -> bool:
         return bool(self._parts)
 
     def parts(self) -> list[RetainedPart]:
-        """Return the retained holds, as one immutable part per dropped block. Some of the holds may have ended
-        since."""
+        """Return the holds kept in memory, grouped by the freed block of rows they came from. Some may have ended."""
         return self._parts[:]
 
     def part(self, number: int) -> RetainedPart:
         return self._parts[number]
 
     def part_from(self, row: int) -> RetainedPart | None:
-        """Return the first part that contains `row` or a later row, or None if there is none."""
+        """Return the first group of kept holds that has a hold at row number `row` or later, or None."""
         number = bisect_left(self._parts, row, key=lambda part: part.rows[-1])
         return self._parts[number] if number < len(self._parts) else None
 
     def add(self, part: RetainedPart) -> None:
-        """Append a part whose rows come after all others. All its holds must be open."""
+        """Keep the open holds of one more freed block of rows. All must be open, and newer than those already kept."""
         self._parts.append(part)
         self._open_counts.append(len(part))
         self.first_rows.append(part.rows[0])
@@ -295,7 +292,7 @@ class RetainedHolds:
         return part.ledger_row(place)
 
     def note_ended(self, slot: int, count: int) -> None:
-        """Record that `count` holds have ended in the part with the hold number `slot`. A rollback passes -1."""
+        """Record that `count` holds have ended in the same freed block as hold number `slot`. A rollback passes -1."""
         number = bisect_right(self.first_slots, slot) - 1
         self._open_counts[number] -= count
         self.thinned.add(number)

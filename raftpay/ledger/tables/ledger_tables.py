@@ -103,7 +103,7 @@ class LedgerTables:
         # These describe the request being applied: who sent it, the account prefix that the sender is limited to, and
         # the transaction whose legs are being added. Each is "" if there is none.
         self.caller = self.prefix = self.transaction_id = ""
-        # This is False while a repeat is applied, whose refusals leave their ids unused.
+        # False while applying a request that is repeated after data loss, because its refused ids must stay usable.
         self.spends_ids = True
         self.steps = 0
         self.on_progress: list[Callable[[], None]] = []
@@ -136,8 +136,7 @@ class LedgerTables:
     def use_cards(self) -> None:
         """Record permanently that a feature of CARDS_VERSION, such as a value date, is in use.
 
-        Older nodes would misread the rows. The record is a setting, and any setting prevents a downgrade to those
-        nodes.
+        Older nodes would misread the rows. This stores a setting, and any setting prevents a downgrade to them.
         """
         if not self.uses_cards:
             self.settings.put(_USES_CARDS, b"yes")
@@ -235,7 +234,7 @@ class LedgerTables:
         self.histories.add(row, debit=debit, credit=credit)
 
     def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
-        """Add a row that reserves the rest of a hold, after the last row has adjusted or partly captured that hold."""
+        """Add a row that reserves the rest of a hold. Call it right after adding the adjustment or partial capture."""
         block, time = self.transfers.open, self.transfers.last_timestamp
         flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
         timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
@@ -277,7 +276,7 @@ class LedgerTables:
             transfers.expiries += 1
             transfers.last_expiry_at = timestamp
         else:
-            # Timestamps never fall. Equal ones occur for audit events, legs, and rows that reserve the rest of a hold.
+            # Timestamps never decrease. Audit events, legs and the remainders of holds may repeat the previous one.
             assert timestamp >= transfers.last_timestamp
             transfers.rows[id_] = row
             transfers.last_timestamp = timestamp

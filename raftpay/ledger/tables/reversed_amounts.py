@@ -99,7 +99,7 @@ class ReversedAmounts:
             self.add(block.links[offset], sign * block.amounts[offset])
 
     def begin_with(self, blocks: Iterable[RowBlock]) -> None:
-        """Discard all totals, and count only the reversals in these blocks."""
+        """Discard all refunded amounts, and recompute them from the reversals in these blocks of rows."""
         self._parts, self._shared = {}, set()
         for block in blocks:
             self.add_block(block, 1)

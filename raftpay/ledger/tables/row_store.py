@@ -69,7 +69,7 @@ def remember(rows: MutableMapping[str, int], block: RowBlock) -> int:
 
 
 class _Ids:
-    """Looks up the id of a row in memory, for the compiled id index. The RowStore shares these three fields."""
+    """Looks up the id of a row in memory, for the compiled id index. It shares its three fields with the RowStore."""
 
     __slots__ = ("blocks", "firsts", "retained")
 
@@ -118,8 +118,7 @@ class RowStore:
         # For each block, the number of its first hold, counted over all holds of the ledger.
         self.first_slots: list[int] = []
         self.begin_with([RowBlock(first_number, first_number, first_number)], dropped_blocks=0)
-        # The number of the ledger's first row, first hold and first refused id. It is 0 except in tests and
-        # simulations.
+        # The number of the ledger's first row, first hold and first refused id: 0, except in tests and simulations.
         self.first_number = first_number
         # Queries read the rows below this row number from disk, even if their block is still in memory.
         self.base = first_number
@@ -145,7 +144,7 @@ class RowStore:
         self.is_out_of_order = False
 
     def begin_with(self, blocks: Iterable[RowBlock], *, dropped_blocks: int) -> None:
-        """Replace the blocks in memory. `dropped_blocks` is the number of older blocks that are not in memory."""
+        """Replace the blocks of rows in memory. `dropped_blocks` counts the older blocks, which are only on disk."""
         for column in (self.blocks, self.firsts, self.first_slots):
             column.clear()
         self.dropped_blocks = dropped_blocks
@@ -168,7 +167,7 @@ class RowStore:
         self.open = block
 
     def take_first_block(self) -> RowBlock:
-        """Remove and return the oldest block. The caller must remove its rows from the indexes."""
+        """Remove and return the oldest block of rows. The caller must remove those rows from the id indexes."""
         assert len(self.blocks) > 1, "the open block stays"
         self.dropped_blocks += 1
         del self.firsts[0], self.first_slots[0]
@@ -188,8 +187,7 @@ class RowStore:
         return block.ledger_row(row - block.first)
 
     def find(self, transfer_id: str) -> LedgerRow | None:
-        """Return the row of the transfer or transaction with this id, if it is in memory or was prefetched from
-        disk."""
+        """Return the row of the transfer or transaction with this id, or None unless it is in memory or prefetched."""
         row = self.rows.get(transfer_id)
         return self.prefetched.get(transfer_id) if row is None else self.ledger_row(row)
 
@@ -230,8 +228,7 @@ class RowStore:
             amount = -amount
 
     def note_ended(self, pending: LedgerRow, count: int) -> None:
-        """Record that a hold has ended (`count` is 1) or was reopened (-1), so that old ended holds can leave
-        memory."""
+        """Record that a hold has ended (`count` is 1) or was reopened (-1), so that ended holds can be freed."""
         if pending.row < self.firsts[0]:
             self.retained.note_ended(pending.link, count)
 
@@ -252,7 +249,7 @@ class RowStore:
             yield block, row - first
 
     def pop(self) -> None:
-        """Remove the last row. The caller must already have undone its effects on the other tables."""
+        """Remove the newest transfer row. The caller must already have undone its effects on the other tables."""
         block = self.open
         if transfer_id := block.ids[-1]:
             del self.rows[transfer_id]

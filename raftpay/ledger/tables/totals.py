@@ -96,7 +96,7 @@ def new_sums(accounts: Accounts, groups: AccountGroups) -> "GroupSums | native.a
 
 
 def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves]:
-    """Yield the columns that change balances for the rows [first, end), one block at a time."""
+    """For the transfer rows [first, end), yield the columns needed to compute balance changes, a block at a time."""
     while first < end:
         block = transfers.block_of(first)
         columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts

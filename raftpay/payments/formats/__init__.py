@@ -19,8 +19,6 @@ HEAD_BYTES: Final = 4096
 
 
 class FileFormat(NamedTuple):
-    """A supported file format, as a function that recognises it and a function that opens it."""
-
     # Given the first HEAD_BYTES bytes of a file, this returns whether the file has this format.
     recognises: Callable[[bytes], bool]
     # Returns a reader for the file, or raises ConfigError if the whole file is unusable.

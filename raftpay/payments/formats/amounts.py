@@ -263,7 +263,8 @@ class AmountReader:
             return
         if len(rest[0]) < 3 and (self.places(currency) == 0 or ("." in cell and self.places(currency) >= 3)):
             return
-        # The next cell is probably a separate number if the row lengths are regular and its column is numeric anyway.
+        # The next cell is a number of its own if the user gave the decimal separator, or if the row lengths are regular
+        # and that cell's column is numeric anyway.
         is_number = self._is_mark_given or (
             is_even and (column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside)
         )

@@ -149,7 +149,7 @@ PAYPAL_COLUMNS: Final = (
 )
 
 
-# The header is searched for below at most this many non-empty rows, such as titles.
+# At most this many non-empty rows, such as titles, may stand above the header.
 TITLE_ROWS_MAX: Final = 50
 COLUMNS_MAX: Final = 1000
 MINOR: Final = "amount_minor"
@@ -165,7 +165,6 @@ _OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORE
 class ColumnMapping:
     """A row that may be the table's header, with the position that it gives to each of raftpay's columns."""
 
-    # All rows of the table.
     rows: Iterable[TableRow]
     form: Form
     # The line number of the header, or 0 if the table has none.
@@ -300,8 +299,8 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
     units = _strip_units(columns.names, keys, aliases)
     for name in dict.fromkeys([*_known(form), *aliases]):
-        # If the header has all of raftpay's own column names, aliases are not used. Earlier releases ignored the other
-        # columns of such a file with --ignore-columns, and the same command must still pay the same.
+        # Try aliases unless --set supplies the value (currency excepted), or the header has all of raftpay's own names.
+        # Earlier releases ignored such a header's other columns, and the same command must still pay the same.
         is_open = not columns.is_documented and (name not in layout.set or name == "currency")
         wanted = dict.fromkeys((column_key(name), *(aliases.get(name, ()) if is_open else ())))
         if name in _known(form) or is_open:

@@ -77,7 +77,7 @@ def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
     return test
 
 
-# The encodings to try. Each has a test for plausible text, and the currencies whose presence decides a tie for it.
+# The encodings to try, each with a test for plausible text, and currency codes that favour it if the file has them.
 _CANDIDATES: Final[tuple[tuple[str, Callable[[str], bool], bytes], ...]] = (
     ("Windows-1252", lambda text: _is_latin(text, _WESTERN), b"EUR|USD|GBP|CHF|SEK|NOK|DKK|BRL|CAD|MXN"),
     ("Windows-1250", lambda text: _is_latin(text, _CENTRAL), b"PLN|CZK|HUF|RON"),
@@ -123,7 +123,7 @@ def _readings(sample: bytes, head: bytes) -> dict[str, str]:
     readings, favoured = dict[str, str](), dict[str, str]()
     for encoding, test, currencies in _CANDIDATES:
         text = _try_decode(sample, encoding)
-        # The last candidates list no currency and are rare today. Skip them once a currency points to another encoding.
+        # Keep each plausible encoding, but skip the rare ones (no currencies) once a currency favours another.
         if text is not None and (currencies or not favoured) and test(text):
             readings[encoding] = text
             if currencies and re.search(rb"\b(?:%b)\b" % currencies, head, re.IGNORECASE):
@@ -180,7 +180,7 @@ _INSIDE: Final = r'[^"]*(?:""[^"]*)*'
 
 
 class TableRow(NamedTuple):
-    """One row of a CSV file or of a sheet."""
+    """One row of a CSV file or of a workbook's sheet."""
 
     # The number of the row's first line, counted from 1.
     line: int
@@ -196,7 +196,6 @@ class CsvReader:
     """Iterates over the non-empty records of a CSV file, from its start each time. Iterating may raise ConfigError."""
 
     file: BinaryIO
-    # The file's name, for error messages.
     name: str
     encoding: str = "UTF-8"
     separator: str = ","

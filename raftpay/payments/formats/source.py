@@ -18,7 +18,7 @@ class LineSource(ABC):
     is_message = False
     # This is added to each line number in generated ids. It is 1 for a table without a header, so ids start at 2.
     shift = 0
-    # Whether the parser of release 0.2.0 (`legacy_reading`) may read some line differently. Valid after `read`.
+    # Whether release 0.2.0's parser (`legacy_reading`) may read some line differently. Known only after `read`.
     is_read_differently = False
 
     def __init__(self, copy: FileCopy, options: PayOptions) -> None:

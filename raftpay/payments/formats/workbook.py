@@ -101,7 +101,7 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
 
 
 def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
-    """Return whether the sheet has payments in the positions that `columns` found on another sheet."""
+    """Return whether this sheet continues another sheet's table: it has payments in the same `columns`."""
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
     rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
     return any(
@@ -171,7 +171,7 @@ def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
 
 
 def _unpacked_size(copy: FileCopy, name: str) -> int:
-    """Return the uncompressed size that the zip file declares. If that is false, the parser's memory limit stops it."""
+    """Return the uncompressed size that the zip file declares. A false size is caught by the parser's memory limit."""
     if copy.size > UNPACKED_BYTES_MAX or copy.file.read(len(_ZIP)) != _ZIP:
         return copy.size
     try:

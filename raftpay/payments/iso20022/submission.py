@@ -72,7 +72,7 @@ async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | 
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
     ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
-    # Messages need metadata. Putting some in the record makes a cluster too old for that refuse before it records.
+    # Add metadata, which the payments need too, so that a cluster without it refuses before recording the MsgId.
     last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
     chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
     outcomes = await client.create_transfers(chain, deadline_s=deadline_s)

@@ -136,7 +136,7 @@ def name_in(namespace: str) -> str:
 
 
 DEPTH_MAX: Final = 64
-# The most XML allowed between the ends of two payments. This bounds the memory and time that expat spends on one token.
+# The most bytes of XML from one payment's end to the next. This bounds expat's memory and time for a single token.
 PAYMENT_BYTES_MAX: Final = 1 << 20
 # The most distinct names of elements, attributes and namespaces in a message, since expat keeps each in memory. The
 # largest ISO 20022 schema has fewer than 500.

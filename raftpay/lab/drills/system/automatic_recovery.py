@@ -36,7 +36,7 @@ from raftpay.local.sickness import Sickness
 # Once the standby has waited out `silence_s` and `lease_s`, payments must resume within this further time.
 RESUMED_S_MAX: Final = 15.0
 _UNATTENDED_STEP: Final = 22
-# Before a site is lost, it takes payments that reach no backup for at most this fraction of its lease.
+# Before a site is destroyed, it keeps paying without its backup for at most this fraction of its lease time.
 _UNBACKED_SHARE: Final = 0.3
 
 Say = Callable[[str], None]
@@ -180,7 +180,7 @@ def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) 
 
 
 def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
-    """Make the old site the standby, which moves its data aside, and then reconcile from that moved data."""
+    """Make the old site the standby, which sets its old data aside. Then recover the lost payments from that data."""
     live = now.sites.live
     now.sites.rejoin()
     options = [*(f"--old={disk}" for disk in now.sites.other.disks()), "--apply", "--yes", "--json"]
@@ -200,7 +200,7 @@ def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
 _HARMLESS_STEP: Final = 11
 _BULK: Final = 20_000
 _PARTITION_S: Final = (3.0, 8.0)
-# An event lasts this multiple of an automatic recovery's timeout, to be clearly longer or clearly shorter than it.
+# Harmless events last _LONGER or _SHORTER times a recovery timeout, so they are clearly above or below that timeout.
 _LONGER: Final = 1.3
 _SHORTER: Final = 0.3
 
@@ -266,8 +266,7 @@ class _Events:
             client.create_transfers([Transfer(f"{name}-{n}", f"{name}:a", f"{name}:b", 1) for n in range(_BULK)])
 
     def partition(self) -> None:
-        """Isolate the leader and then a random node for a few seconds. As with TCP, the data arrives late, not
-        never."""
+        """Isolate the leader, then a random node, for a few seconds. As with TCP, the data still arrives, but late."""
         for name in (self._live.leader().name, self._rng.choice(self._live.cluster.names)):
             lasts_s = min(self._rng.uniform(*_PARTITION_S), _SHORTER * self._times.replace_after_s)
             self._live.cluster.slow(name, Sickness(link_ms=1000 * lasts_s))

@@ -20,7 +20,7 @@ from raftpay.lab.drills.system.rehearsal import Rehearsal, running_system
 from raftpay.lab.drills.system.shop import FLOAT, SUPPLIER
 from raftpay.lab.drills.system.sites import SITE_TIMEOUT_S
 
-# The shop makes a number of payments in this range between two drill steps, enough for one order from each customer.
+# The range for how many payments the shop makes between two drill steps. It allows one order from each customer.
 _STEP: Final = (22, 44)
 
 

@@ -137,10 +137,9 @@ class Rehearsal:
     # --- recovery steps after payments were lost
 
     def reconcile(self, disks: Iterable[Path], *options: str) -> list[str]:
-        """Restore the lost payments from the old disks, and let writes resume. Return the ids that reconcile
-        omitted."""
+        """Restore lost payments from the old disks, and resume writes. Return the ids that were left unrestored."""
         omitted = self.bring_back(self._notice_loss(), disks, *options)
-        # The shop resends every request, because any repeated request must get its original answer.
+        # Admit writes again. The shop then resends every request, to check that each gets its original answer.
         self.sites.live.run("admit", "--yes")
         self.shop.go_on(self.told())
         return omitted
@@ -165,7 +164,7 @@ class Rehearsal:
         self.findings.append(all_listed(lost, names, "came after the time that recover names"))
         self.sites.live.run("admit", "--yes")
         self.shop.go_on(later, as_repeats=True)
-        # Only the operator can say that all senders have repeated their payments, so the loss must still be open.
+        # The loss must still be reported as open: only the operator can confirm that all senders have resent.
         self.notice(self.sites.live, "loss_open")
         loss = self.sites.live.leader().losses[-1]
         self.sites.live.run("reconcile", f"--waive={loss.bootstrap_id:x}", "--reason=the shop has repeated", "--yes")

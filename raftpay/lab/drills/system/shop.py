@@ -263,9 +263,9 @@ class Shop(BackgroundLoad):
             return self._progress.wait_for(lambda: self._waiting == _CUSTOMERS, SILENCE_MAX_S)
 
     def go_on(self, repeated: Sequence[ShopRequest], *, as_repeats: bool = False) -> None:
-        """Resume after writes are admitted, resending `repeated` first. Raises LocalClusterError without an answer.
+        """Resume paying once writes are admitted, resending `repeated` first. Raises LocalClusterError on no answer.
 
-        With `as_repeats` they have the header Raftpay-Repeat, which needs an open loss.
+        With `as_repeats` they carry the header Raftpay-Repeat, which is valid only while a data loss is unresolved.
         """
         self._is_admitted, self._sends_repeats = True, as_repeats
         for write in repeated:
@@ -296,7 +296,7 @@ class Shop(BackgroundLoad):
         return answer
 
     async def _pay(self, client: AsyncClient) -> None:
-        # `due` delays each hold's end until the customer's next order, so that every disaster finds open holds.
+        # A hold's post or void waits in `due` until the customer's next order, so every disaster finds open holds.
         due: list[ShopRequest] = []
         while due or not self._schedule.is_over():
             new = [] if self._schedule.is_over() else list(next(self._orders))
