@@ -19,7 +19,7 @@ import click
 
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
 
-# For each command, the options that say what it acts on. Repeating one with another value is an error.
+# For each command, the options that name its target. Giving one twice with different values is an error.
 SUBJECT_OPTIONS: Final = {
     "account load": ("--sheet",),
     "pay": ("--sheet",),
@@ -187,7 +187,7 @@ class CliGroup(click.Group):
 
     command_class = CliCommand
     group_class = type
-    # These words are no commands, but people try them. Each maps to what the error message suggests.
+    # Words that people try as commands, each mapped to the suggestion that the error message makes.
     synonyms: ClassVar[Mapping[str, str]] = {}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -91,7 +91,6 @@ def record_json(record: Record) -> dict[str, Any]:
 
 
 def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:
-    """Convert the ledger's result for one event to a JSON object."""
     return {
         "id": event_id,
         "result": result.wire_name,

@@ -28,7 +28,6 @@ from raftpay_cli.streams import printable
 WIDTH_WITHOUT_TERMINAL: Final = 500
 # A table column that is allowed to wrap is never made narrower than this many characters.
 FOLDED_WIDTH_MIN: Final = 8
-# The colour in which a table shows each status word.
 STYLES: Final = {
     "leader": "bold green",
     "up": "green",

@@ -32,7 +32,7 @@ class CliSettings:
     given_addresses: tuple[str, ...] = ()
     # The path from --certificate or RAFTPAY_CERTIFICATE, or None. It overrides the certificate in the cluster file.
     given_certificate: Path | None = field(default_factory=lambda: path_in_variable("RAFTPAY_CERTIFICATE"))
-    # How long one request to the cluster may take.
+    # The time limit for one request to the cluster.
     deadline_s: float = DEADLINE_DEFAULT_S
     is_json: bool = False
     # True with --local: reads are answered by one node from its own copy of the ledger, which can be stale.

@@ -41,7 +41,7 @@ def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | 
 
 
 def printed_notice(lock: PeriodLock, finality: Finality) -> str:
-    """Return the sentence on whether a report's figures can still change.
+    """Return a sentence that says whether a report's figures can still change.
 
     Return "" for a ledger that does not use accounting periods: none is closed, and its days end at midnight UTC.
     """

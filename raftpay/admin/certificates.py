@@ -178,13 +178,19 @@ def refresh_host(folder: Path, host: Path, node: str) -> bool:
 
 
 def refresh_gateway(folder: Path, copies: Path, gateway: str) -> bool:
-    """Like `refresh_host`, for the folder of a gateway."""
+    """Copy a gateway's current certificates from `folder` to `copies`, and return whether any file changed.
+
+    If `copies` does not exist, nothing is copied. Raises ConfigError.
+    """
     own = {f"gateway-{gateway}.{kind}": f"tls.{kind}" for kind in ("crt", "key")}
     return _refresh(folder, copies, own | {f"{NODES_CA}.crt": f"{NODES_CA}.crt"})
 
 
 def refresh_relay(folder: Path, copies: Path) -> bool:
-    """Like `refresh_host`, for the folder of a relay."""
+    """Copy the certificates that a relay needs from `folder` to `copies`, and return whether any file changed.
+
+    If `copies` does not exist, nothing is copied. Raises ConfigError.
+    """
     return _refresh(folder, copies, {f"{NODES_CA}.crt": f"{NODES_CA}.crt"})
 
 

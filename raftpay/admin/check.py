@@ -24,8 +24,6 @@ _PAUSE_MAX_S: Final = 0.5
 
 @dataclass(slots=True)
 class NodeCheck:
-    """Holds what one node has reported during a check."""
-
     name: str
     address: str
     totals: TrialBalance | None = None
@@ -43,8 +41,6 @@ class NodeCheck:
 
 @dataclass(frozen=True, slots=True)
 class ClusterCheck:
-    """Holds the result of comparing the ledgers of all nodes."""
-
     nodes: list[NodeCheck]
     # The applied log index at which the nodes were compared.
     index: int
@@ -101,7 +97,7 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
 
     def look(address: str) -> tuple[StateDigest, TrialBalance] | str:
         try:
-            # The digest is requested first, so that the digests of all nodes are taken at about the same moment.
+            # Ask for the digest first, so that all nodes compute theirs at about the same moment.
             digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
             local = ReadRequest(read="local")
             totals = ask(address, Operations.trial_balance, local, timeout_s=timeout_s, certificate=certificate)

@@ -113,8 +113,7 @@ def _certificates(first: ClusterConfig) -> dict[str, Path]:
             f"{folder} lacks {', '.join(missing)}. A standby needs the same CAs, or clients could not use it: name the "
             "cluster file in the folder that `raftpay init` made, not a host's copy"
         )
-    # The role files are copied too. Without its recorded role, a client's renewed certificate would get every
-    # permission.
+    # Copy the role files too. Without its recorded role, a client's renewed certificate would get every right.
     return {str(path.relative_to(folder)): path for path in (*paths, *folder.glob("roles/*"))}
 
 
@@ -191,7 +190,7 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
         own = make_node_certificate(config.cluster_id, config.tls.folder, name)
         authorities = [config.tls.folder / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA)]
         _copy({path.name: path for path in (*own, *authorities)}, host / "tls")
-        # The unit lets a node write only to the folders that it lists.
+        # The systemd unit lets a node write only to listed folders, so it must list the backup's folder.
         usual, folder = "ReadWritePaths=-/mnt/backup", backup_folder(config)
         listed = json.dumps(f"-{folder}".replace("%", "%%"), ensure_ascii=False)
         add_unit(host, "raftpay@.service", {usual: f"{usual} {listed}"} if folder else {})
@@ -205,7 +204,7 @@ def backup_folder(config: ClusterConfig) -> str:
 
 
 def add_unit(host: Path, name: str, replacements: Mapping[str, str]) -> None:
-    """Put a systemd unit into a host's folder, with some of its text replaced, and the script that installs it."""
+    """Put the systemd unit `name`, edited with `replacements`, and its install script into a host's folder."""
     text = (_HOST_FILES / name).read_text()
     for old, new in replacements.items():
         assert old in text, f"{name} lacks {old}"
@@ -266,7 +265,6 @@ def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
 
 
 def section(name: str, table: Mapping[str, object]) -> str:
-    """Format a table as a TOML section with the given name."""
     return f"\n[{name}]\n" + "".join(
         f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items()
     )

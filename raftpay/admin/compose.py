@@ -19,7 +19,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
 
 COMPOSE_NAME: Final = "compose.yaml"
-# This is the working directory of the image.
+# The working directory inside the container image.
 _HOME: Final = "/var/lib/raftpay"
 _HEAD: Final = """\
 # Made by `raftpay init --compose`. All containers share one machine, so this site does not survive the loss of it.
@@ -32,7 +32,7 @@ Service = dict[str, object]
 
 
 def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays: Sequence[SiteProcess]) -> Path:
-    """Write the Compose file beside the cluster file. Raises ConfigError if the hosts do not suit it, or OSError."""
+    """Write the Compose file beside the cluster file. Raises OSError, or ConfigError for hosts unfit for Compose."""
     hosts = {name: split_address(node.client)[0] for name, node in config.nodes.items()}
     is_local = all(map(is_loopback, (*hosts.values(), *(one.host for one in (*gateways, *relays)))))
     if not is_local and (len(set(hosts.values())) < len(hosts) or any(map(_is_address, hosts.values()))):
@@ -41,7 +41,7 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
             "in --node n1=n1, or 127.0.0.1 for all"
         )
     image, addresses = f"raftpay:{raftpay.__version__}", [f"--address={one}" for one in config.client_addresses]
-    # The containers run as this user, who alone may read the keys.
+    # The containers run as the current user, because nobody else can read the key files.
     common: Service = {"image": image, "pull_policy": "never", "user": f"{os.getuid()}:{os.getgid()}"}
     common |= {"network_mode": "host"} if is_local else {}
     daemon = common | {"restart": "unless-stopped", "stop_grace_period": "1m", "cap_drop": ["ALL"]}

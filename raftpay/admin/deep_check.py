@@ -24,7 +24,6 @@ from raftpay.storage.disk import RealDisk
 _SIZES: Final = WindowSizes()
 # The most tries to replay a running node's journal. A read can fail if the node starts a new journal file meanwhile.
 _TRIES_MAX: Final = 5
-# A progress message is printed each time this many segments have been checked.
 _PROGRESS_SEGMENTS: Final = 10
 
 
@@ -37,7 +36,7 @@ class ArchiveCheck:
     # The cluster id from the directory's identity file. If that file is unreadable, this is "" and `replay` is None.
     cluster_id: str = ""
     findings: list[SegmentFinding] = field(default_factory=list)
-    # The findings about rows that are not sealed yet, and so exist only in the snapshot and journal.
+    # The problems in recent history, which is not archived yet and exists only in the snapshot and journal.
     unsealed: list[SegmentFinding] = field(default_factory=list)
     replay: ReplayResult | None = None
     # The reason why the history could not be checked to the end, or None.
@@ -66,8 +65,6 @@ class StateDigests:
 
 @dataclass(frozen=True, slots=True)
 class DeepCheck:
-    """Holds the result of `raftpay check --deep`."""
-
     archives: list[ArchiveCheck]
     # The names of the nodes whose data directories are not on this machine.
     elsewhere: list[str]

@@ -30,10 +30,7 @@ _NOBODY: Final = MemberList(0, None, [])
 
 @dataclass(frozen=True, slots=True)
 class SurveyedNode:
-    """Holds what a survey of the cluster learned about one node."""
-
     name: str
-    # The address of the node's client port.
     address: str
     # True if the node belongs to the cluster according to the best known member list.
     is_member: bool
@@ -87,7 +84,7 @@ class ClusterSurvey:
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """Holds the reply from one address during a survey. The fields have the same meaning as in `SurveyedNode`."""
+    """The reply from one address during a survey. The fields have the same meaning as in `SurveyedNode`."""
 
     status: NodeStatus | None
     members: MemberList = _NOBODY

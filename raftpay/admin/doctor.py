@@ -25,10 +25,7 @@ ANSWER_TIMEOUT_S: Final = 1.5
 
 
 def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[ObservedNode] = ()) -> list[ObservedNode]:
-    """Fetch the health samples of every member in the survey.
-
-    `known` is the result of an earlier call. With it, only newer samples are fetched.
-    """
+    """Fetch each member's health measurements. If `known` is an earlier result, only newer ones are fetched."""
     before = {node.name: node for node in known}
     members = {member.name: member for member in view.members.members} if view.members is not None else {}
     seen = {node.name: node for node in view.nodes if node.is_member}

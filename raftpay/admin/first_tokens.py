@@ -49,7 +49,7 @@ def read_first_tokens(config: ClusterConfig) -> dict[str, tuple[Grant, str]]:
 
 
 def grant_first_tokens(config: ClusterConfig, tokens: Mapping[str, tuple[Grant, str]], *, deadline_s: float) -> None:
-    """Grant the tokens of `read_first_tokens`, and remove their list. Raises ClientError; it is safe to repeat."""
+    """Grant the tokens, then delete `first-tokens.toml`. Raises ClientError; it is safe to repeat."""
     with Client(config.client_addresses, certificate=config.certificate, deadline_s=deadline_s) as client:
         for name, (grant, token) in tokens.items():
             client.add_access(name, grant.role, extra=grant.extra, token=token)

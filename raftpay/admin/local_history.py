@@ -24,15 +24,15 @@ _TRIES_MAX: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class KnownHistory:
-    """Holds all ledger rows that were found in one data directory."""
+    """The history of transfers and accounts that was found in one data directory."""
 
-    # The manifests of the sealed segments.
+    # The manifests of the history segments that are sealed (archived to disk).
     manifests: list[Manifest]
     # The segments that follow the sealed segments, rebuilt from the snapshot and journal.
     recent: list[SegmentColumns]
-    # The ledger time after the last row.
+    # The ledger's time at the end of this history.
     time: int
-    # The index and term of the last log entry included. Both are 0 if only sealed rows were read.
+    # The index and term of the last log entry included. Both are 0 if only archived history was read.
     last_index: int = 0
     last_term: int = 0
 

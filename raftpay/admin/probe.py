@@ -27,7 +27,6 @@ _RECEIVE_BYTES: Final = 64 * 1024
 _MESSAGE_ID: Final = 1
 # A node returns this error code when the caller lacks permission, so a retry would not help.
 _FORBIDDEN: Final = "forbidden"
-# `wait_for` pauses this long between two attempts.
 _PAUSE_S: Final = 0.1
 _SILENT: Final = (
     "it does not answer. Read its log; if it is not running, start it with `raftpay node run`, or under `raftpay up`, "

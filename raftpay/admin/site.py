@@ -33,9 +33,9 @@ _RELAY: Final = "relay"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteOptions:
-    """Says what a site has besides its nodes."""
+    """The gateways, relays, tokens and other additions that `raftpay init` sets up besides the nodes."""
 
-    # These two map the name of a host's folder to the host's name or address.
+    # The hosts of the gateways and of the relays, each as a map from folder name to host name or address.
     gateways: Mapping[str, str] = field(default_factory=dict)
     relays: Mapping[str, str] = field(default_factory=dict)
     # The URL to which the relays send events.
@@ -73,7 +73,7 @@ def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SitePro
     Raises ConfigError or OSError, after which the caller should remove the folder.
     """
     _check_names(config, options)
-    # Processes on one host get different ports. This holds the hosts and ports that are in use.
+    # The (host, port) pairs already in use, so that processes on one host get different ports.
     taken = {
         (split_address(node.client)[0], split_address(address)[1])
         for node in config.nodes.values()
@@ -112,7 +112,7 @@ def _check_names(config: ClusterConfig, options: SiteOptions) -> None:
 
 
 def _place(name: str, given_host: str, port: int, taken: set[tuple[str, int]]) -> SiteProcess:
-    """Give a process the first port from `port` on that is free on its host, and add that to `taken`."""
+    """Give a gateway or relay the first port, counting up from `port`, that is not in `taken`, and add it there."""
     host = bare_host(name, given_host)
     while (host, port) in taken:
         port += 1
@@ -128,7 +128,7 @@ def _with_port(host: str, port: int) -> str:
 
 
 def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str) -> Path:
-    """Create the subfolder of a gateway or relay, with what both need to reach the nodes."""
+    """Create the subfolder of a gateway or relay (`kind`), with the files that it needs to reach the nodes."""
     folder = config.path.parent / process.name / kind
     folder.mkdir(parents=True)
     shutil.copy(tls_folder(config) / f"{NODES_CA}.crt", folder)
@@ -150,7 +150,7 @@ def _add_relay(config: ClusterConfig, relay: SiteProcess, webhook: str) -> None:
     folder = _make_folder(config, relay, "relay")
     for source in (config.path.with_name(SECRET_NAME), tls_folder(config) / f"{_RELAY}.token"):
         write_secret(folder / source.name, source.read_text())
-    # The ledger is new, so "start" repeats nothing, and no event is skipped if the relay starts late.
+    # Begin at "start", so that a relay that starts late misses no event. A new ledger has none to repeat.
     endpoint = {"url": webhook, "secret_file": SECRET_NAME, "after": "start", "internal": False}
     # The file is private because the URL may contain a password.
     write_secret(

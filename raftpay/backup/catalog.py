@@ -50,7 +50,6 @@ class LogBlock:
 
     first: int
     last: int
-    # The time at which the block was written.
     time_ns: int
     name: str
     # `before` and `after` are the log's chain hashes before the first entry and after the last entry.
@@ -165,8 +164,7 @@ class BackupLog:
         return iter(())
 
     def head(self, near: int) -> LogBlock | None:
-        """Return the block with the highest last entry, or None. The search is cheapest if that entry is close to
-        `near`."""
+        """Return the backup's last log block, or None. The search is fastest if it ends close to the index `near`."""
         for start in _backwards(near, 0):
             blocks = chain(self.chained(start), self.unchained(start))
             if (best := max(blocks, key=lambda block: (block.last, block.time_ns), default=None)) is not None:
@@ -278,7 +276,6 @@ class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cluster_id: str
     # The bootstrap id of the cluster whose log contains the entry.
     founding_id: int
-    # The name of the node that saved this state.
     node: str
     # The time at which the state was saved, by that node's clock.
     taken_ns: int
@@ -310,7 +307,6 @@ class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def name(self) -> str:
-        """Return the name of the object that stores this state."""
         return f"{self.prefix}{hashlib.sha256(msgspec.json.encode(self)).hexdigest()}"
 
 
@@ -365,7 +361,6 @@ class BackupHistory:
 
     @property
     def first_ns(self) -> int:
-        """Return the time at which the oldest state was saved."""
         return min((state.taken_ns for state in self.states), default=self.last_ns)
 
     @property
@@ -394,7 +389,7 @@ class BackupHistory:
         return f"entry {end + 1:,} is missing from the backup, which goes on up to {last:,}" if last > end else ""
 
     def reach(self, snapshot: SnapshotObject | None) -> RestoreRecipe:
-        """Return the recipe that starts from `snapshot` (None for an empty ledger) and applies the log up to a gap."""
+        """Return a recipe that replays the log from `snapshot` (None for an empty ledger) until the first gap."""
         chain = contiguous_blocks(self.blocks, 0 if snapshot is None else snapshot.index)
         index = chain[-1].last if chain else 0 if snapshot is None else snapshot.index
         states = {state.index: state for state in self.states}

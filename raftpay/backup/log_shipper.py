@@ -73,8 +73,8 @@ _SHORT_BYTES_MAX: Final = 4 << 20
 # A node takes over the shipping when an entry is overdue by this many seconds times the node's position in the shipping
 # order. A healthy follower never lags this long.
 _STUCK_S: Final = 3.0
-# Payments stop if the backup lags by a whole lease. So shipping intervals and timeouts are shortened until this many
-# rounds, and this many changes of the shipping node, fit into one lease.
+# Payments stop if the backup lags by a whole lease. So intervals and timeouts are shortened until `_LEASE_ROUNDS`
+# uploads, and `_LEASE_TAKEOVERS` changes of the shipping node, fit into one lease.
 _LEASE_ROUNDS: Final = 8
 _LEASE_TAKEOVERS: Final = 3
 _MARKS_MAX: Final = 128
@@ -185,7 +185,7 @@ class LogShipper:
         return line.index(self._name)
 
     def _is_awaited(self) -> bool:
-        """Return whether to skip the pause before the next round, because payments or a successor wait for it."""
+        """Return whether to ship again without a pause, because payments or a successor cluster wait for the backup."""
         if self.problem or not self._target.is_used:
             return False
         if not self.is_confirmed:

@@ -91,7 +91,6 @@ class BackupObjects:
 
 
 def piece_count(size_bytes: int) -> int:
-    """Return the number of pieces in which a file of this size is stored."""
     return max(1, -(-size_bytes // PIECE_BYTES))
 
 

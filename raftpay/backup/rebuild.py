@@ -28,7 +28,7 @@ from raftpay.storage.snapshots import SnapshotResult, SnapshotStore, StateFile, 
 
 _READ_AT_ONCE: Final = 8
 
-# A function of this type reads a snapshot or a sealed file, given its name in the data directory and its digest.
+# Reads a snapshot or a sealed history file, given its name in the data directory and its digest.
 ReadFile = Callable[[str, str], Iterator[bytes]]
 
 
@@ -197,7 +197,7 @@ def _begun(
         disk = RealDisk(Path(folder))
         if recipe.snapshot is not None:
             fetch_state(disk, recipe.cluster_id, recipe.snapshot, partial(backups.file, recipe))
-            # A caller that passes its own `parts` may store history in another format, which `derive_all` cannot index.
+            # Skip indexing if the caller gave `parts`, whose history format `derive_all` may not understand.
             if parts is None:
                 derive_all(disk.root, recipe.cluster_id)
         journal = JournalOptions(cluster_id=recipe.cluster_id, reserve_bytes=0)

@@ -107,7 +107,7 @@ class BackupRepository:
             )
 
     def _has_signed(self) -> bool:
-        """Return whether this writer's key has signed one of the first few saved states that the store lists."""
+        """Return whether this writer's key has signed existing backups, judging by the first few saved states."""
         names = [f"{STATES}/{name}" for name in self.store.list(STATES, limit=_NEWEST_STATES)]
         return any((self.store.get(name) or b"")[:SIGNATURE_BYTES] == self.objects.keys.sign(name) for name in names)
 
@@ -179,7 +179,7 @@ class BackupRepository:
         assert index >= recipe.index, (index, recipe.index)
 
     def _read_along(self, recipe: RestoreRecipe) -> Iterator[tuple[LogBlock, list[Entry]]]:
-        """Yield each block that the recipe needs, with its entries. Overlapping blocks stand in for a damaged one."""
+        """Yield each log block that a restore needs, with its entries. Overlapping blocks replace a damaged one."""
         index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
         # Blocks are read in parallel. There may be one block per second for days, and fetching a block from a remote
         # store takes longer than applying it.

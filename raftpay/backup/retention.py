@@ -23,7 +23,7 @@ _TAIL_KEPT_NS: Final = 6 * 3600 * 10**9
 def expire(
     backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
 ) -> dict[str, int]:
-    """Remove obsolete objects and abandoned uploads, and return their sizes by name. Raises StorageError."""
+    """Remove expired backup objects and abandoned uploads, and return their sizes by name. Raises StorageError."""
     found = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns)
     if not is_dry_run:
         remove(backups, found)

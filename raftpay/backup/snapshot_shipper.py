@@ -134,7 +134,7 @@ class SnapshotShipper:
         return since_s is not None and (not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S)
 
     async def _round(self) -> None:
-        # Only the node that ships the log goes on, or a node that has found a problem: the others may not know of it.
+        # Do nothing unless this node ships the log, or has found a gap or damage that other nodes may not know of.
         if not self._target.is_used or not (self._is_active_shipper() or self.broken_s < math.inf or self.damage):
             self._check_due_s = 0.0
             return
@@ -169,8 +169,7 @@ class SnapshotShipper:
         while self._progress.next <= index:
             await pause(target.config.interval_s)
         if self._skipped > start or await self._repair_log(start) is None:
-            # The journal was compacted before all entries after this snapshot were shipped, so a newer snapshot is
-            # needed.
+            # The journal has dropped unshipped entries that follow this snapshot, so a newer snapshot is needed.
             self._note_broken()
             return
         state = SavedState(
@@ -240,7 +239,7 @@ class SnapshotShipper:
         self.request()
 
     def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
-        """Look for the state's files in the target. Return the size of each piece found, and the missing names."""
+        """Return the size of each snapshot piece in the backup, and the names of missing files or a missing state."""
         backups = self._target.open()
         pieces = stored_pieces(backups, self._files) if self._files else {}
         return pieces, incomplete_files(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])

@@ -48,7 +48,7 @@ class _Session:
     next: int = 0
     # The entries up to this index are safely in the target, so they can be applied.
     safe_index: int = 0
-    # The blocks that were stored before an earlier upload finished, as a mapping from first index to last index.
+    # Maps the first to the last index of each log block that was stored while an earlier upload was still running.
     early: dict[int, int] = field(default_factory=dict)
 
 
@@ -65,7 +65,7 @@ class TailShipper:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._session: _Session | None = None
         self._retry_s = 0.0
-        # Why the last attempt failed, or "" if it succeeded.
+        # Why the last upload failed, or "" if it succeeded.
         self.problem = ""
 
     async def stop(self) -> None:
@@ -191,7 +191,7 @@ class TailShipper:
             entries = journal.entries(session.next, self._raft.commit_index, bytes_max=READ_BYTES_MAX)
             session.next = entries[-1].index + 1
             store = self._target.block_writer(entries, is_tail=True)
-            # Upload even if a successor is recorded, because the entry that closes this ledger lets it open sooner.
+            # Upload even after a takeover: the successor can open sooner once it sees this ledger's closing entry.
             if await worker.run(partial(self._store_and_look, store, session)) and self._is_current(session):
                 self._release(session, first=entries[0].index, last=entries[-1].index)
 
@@ -206,7 +206,7 @@ class TailShipper:
         session.early[first] = last
         while session.safe_index + 1 in session.early:
             session.safe_index = session.early.pop(session.safe_index + 1)
-        # A full target still answers listings, so only progress shows that the problem is over.
+        # Clear the error only when more entries can be applied. A listing proves nothing, as it works on a full target.
         if session.safe_index > self._raft.applied_index:
             self.problem = ""
         self._raft.release(session.safe_index)

@@ -42,7 +42,7 @@ class Promises:
     markers: list[str]
 
     def is_synchronous(self, term: int, place: str) -> bool:
-        """Return whether the backup at the location `place` became synchronous in Raft term `term` (0 for never)."""
+        """Return whether a marker says that the backup at `place` became synchronous in Raft term `term` (0: never)."""
         return term > 0 and any(_marker(one, place) in self.markers for one in (term, ANY_TERM))
 
 

@@ -42,7 +42,8 @@ class AppliedState:
     index: int
     # The digest of the whole ledger state after that entry.
     digest: str
-    # `SavedState` explains the next two fields.
+    # `peers` has each member's peer address by node name. `is_unopened` is true for a standby, and for a restored
+    # cluster that nobody has opened yet.
     peers: Mapping[str, str] = field(default_factory=dict)
     is_unopened: bool = False
 

@@ -62,7 +62,6 @@ class StoreWorker:
         return results[0]
 
     def begin(self, duty: Coroutine[None, None, None]) -> None:
-        """Start the coroutine as a task that runs until `stop` is called."""
         self._tasks.append(asyncio.create_task(duty))
 
     async def repeat(
@@ -84,8 +83,7 @@ class StoreWorker:
                         await self._replica.scrubber.check_now(error.name)
                 await wait()
         except Exception as error:
-            # Any other exception is a bug. Only this job ends: the node keeps running, and `raftpay status` shows the
-            # error.
+            # Any other exception is a bug. It ends only this job, and `raftpay status` shows it.
             self.problem = f"an internal error, {error!r}. Restart this node"
             logger.error("%s", what, exc_info=error)
 

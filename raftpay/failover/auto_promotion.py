@@ -208,7 +208,7 @@ class AutoPromoter:
         self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
         self._following, self._clock_ns = following, environment.clock_ns
         self._now_s = asyncio.get_running_loop().time
-        # The arming record, its number and the primary's leases, as they were last read in the Raft term `_term`.
+        # What the backup target held when last read, in Raft term `_term`: the arming record, and the primary's leases.
         self._number, self._arming, self._leases_s, self._term = 0, ArmingState(), list[float](), 0
         # `_writing` measures how long test writes to the target have succeeded. A new log entry, a pause or a change of
         # the arming record resets it. `_waits_for` says why a promotion that was decided has not finished.
@@ -405,7 +405,10 @@ class AutoPromoter:
             await self._finish(open_ledger)
 
     async def _confirm_silence(self) -> bool:
-        """Return whether to promote now. If due, first test that the target has room. Raises StorageError."""
+        """Return whether the standby should promote itself now, testing the target's free space first if that is due.
+
+        Raises StorageError.
+        """
         if self._silent_s() < _LARGE_PROBE_SHARE * self._silence_s():
             self._had_space = False
         elif not self._had_space:

@@ -59,10 +59,8 @@ class Survivor(Struct, frozen=True, kw_only=True):
 
 
 class DiskSurvey(Struct, frozen=True, kw_only=True):
-    """Describes all surviving data directories of one cluster."""
-
     cluster_id: str
-    # The bootstrap id of the cluster.
+    # The cluster's bootstrap id.
     founding_id: int
     survivors: list[Survivor]
     # The survivor whose log has every committed entry that any survivor has.
@@ -74,7 +72,7 @@ class DiskSurvey(Struct, frozen=True, kw_only=True):
 
     @property
     def has_majority(self) -> bool:
-        """Return whether these disks could elect a leader. Only disks that the member list knows count."""
+        """Return whether the surviving disks could elect a leader. Only disks named in the member list count."""
         known = {(survivor.node, survivor.incarnation) for survivor in self.survivors}
         all_voters = voters(self.members)
         return 2 * sum((name, self.members[name].incarnation) in known for name in all_voters) > len(all_voters)
@@ -229,8 +227,6 @@ class BackupReach(StrEnum):
 
 
 class BackupCheck(Struct, frozen=True):
-    """Holds the result of comparing the surviving disks with one backup."""
-
     # The URL of the backup.
     target: str
     reach: BackupReach
@@ -248,7 +244,6 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     complete_until: int
     # The recovered transfers after `complete_until`, which may or may not have been committed.
     doubtful: list[TransferRecord]
-    # The results of comparing the disks with each backup target.
     backups: list[BackupCheck] = []
     # A warning for the operator, for example that another cluster may have the live ledger, or "".
     caution: str = ""

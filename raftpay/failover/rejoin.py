@@ -191,7 +191,7 @@ class NodeRejoin:
         return True
 
     def _note(self, disk: RealDisk, asked: Rejoin) -> BackupRepository:
-        """Open the backup to follow. Unless the cluster file has [standby], save its URL and key on `disk`."""
+        """Open the backup that the new standby will follow. Without [standby], save its URL and key on `disk`."""
         if self._config.standby is not None:
             return open_backups(self._source, self._config.standby.key)
         assert self._config.backup is not None

@@ -28,8 +28,6 @@ from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 
 @dataclass(frozen=True, slots=True)
 class RestoreSummary:
-    """Summarizes a restored ledger for the operator."""
-
     # The index of the last log entry that was restored.
     index: int
     # Requests that were acknowledged after this ledger time may be missing.
@@ -151,8 +149,8 @@ def fill_disks(
     says. Raises Rejected if the ledger has no log entries yet.
     """
     if state.index <= BOOTSTRAP_INDEX:
-        # A snapshot at the first index would never be sent to a node that lost its disk, because such a node starts at
-        # that index too. The node would then not learn that the ledger was restored.
+        # Restoring only entry 1 is unsafe. A node with an empty disk starts at that index too, so it would never be
+        # sent the snapshot, and would not learn that the ledger was restored.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
     new_id = bootstrap_id(encode_members(members))
     machine, end = state.replica.machine, state.replica.ledger.changes.end

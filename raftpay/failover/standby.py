@@ -120,10 +120,7 @@ _ORPHANED: Final = (
 
 
 class StandbyFollower:
-    """Copies the primary's log into this standby, while this node leads and the ledger is closed.
-
-    It runs on the event loop.
-    """
+    """Copies the primary's log into this standby while this node leads and the ledger is closed (on the event loop)."""
 
     def __init__(
         self, replica: Replica, cluster_id: str, config: StandbyConfig, environment: BackupEnvironment
@@ -216,7 +213,7 @@ class StandbyFollower:
         has_all = epoch.origin is not None and epoch.origin.successor == own
         if self._has_stopped and not has_all:
             raise Rejected(f"this standby has stopped following: {self._problem}")
-        # An objection only keeps this standby from starting a takeover. One that is recorded already must go on.
+        # An objection, such as too much lag, prevents only a new takeover. One already in the target must be finished.
         objection = self._objection(accepts_loss=accepts_loss)
         claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
         try:
@@ -300,7 +297,7 @@ class StandbyFollower:
         self._has_stopped = True
 
     def _note_silence(self, index: int) -> None:
-        """Update the silence timer after an attempt to catch up. `index` is the primary's last entry before it."""
+        """Update how long the primary has been silent. `index` is its last entry known before this round of copying."""
         is_complete = self._complete_s == self._round_s
         if not is_complete or index != self._replica.machine.epoch.index:
             self.silence.end()

@@ -86,7 +86,7 @@ class Takeover:
             raise OutcomeUnknown(f"the other cluster was told to close its ledger: {error}") from error
 
     def _has_whole_log(self) -> bool:
-        """Return whether nothing was lost: the old cluster backed up synchronously, and all of it was restored."""
+        """Return whether nothing was lost: the old cluster's backup was synchronous, and was restored to its end."""
         backups, cluster_id, epoch = self._target.open(), self._target.cluster_id, self._machine.epoch
         promises = SuccessorRecord(backups.store, cluster_id, epoch.origin_id).promises()
         if not promises.is_synchronous(self._machine.origin_synchronous_term, self._target.place()):
@@ -163,7 +163,7 @@ class Takeover:
         return ""
 
     def _claim(self, predecessor: int, own: int) -> tuple[list[int], float]:
-        """Record `own` as the successor. Returns the chain of successors, and the longest lease of the others."""
+        """Record the bootstrap id `own` as successor. Return the chain of successors, and the lease to wait out."""
         backups, cluster_id = self._target.open(), self._target.cluster_id
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)

@@ -36,7 +36,7 @@ def restored_problem(known: int) -> ProblemError:
 
 
 class AdmittedLineage:
-    """Tracks the lineage that writes without a Raftpay-Lineage header expect. It changes with each loss of data."""
+    """Tracks the version of the ledger's history (lineage) expected by writes that lack a Raftpay-Lineage header."""
 
     def __init__(self, lineage: int) -> None:
         self.lineage, self._epoch_number = lineage, 0
@@ -59,10 +59,9 @@ class ClientPool:
 
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
         self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
-        # The clients by token, lineage (None for reads) and whether they repeat, the least recently used first.
+        # The cached clients, least recently used first. Key: (token, lineage or None for reads, resends lost writes).
         self._clients: OrderedDict[tuple[str, int | None, bool], RecordClient] = OrderedDict()
-        # `_uses` counts the requests in progress on each client. A client in `_dropped` is closed after its last
-        # request.
+        # `_uses` counts each client's running requests. A client in `_dropped` is closed after its last request.
         self._uses: dict[RecordClient, int] = {}
         self._dropped: set[RecordClient] = set()
         self._closing: set[asyncio.Task[None]] = set()

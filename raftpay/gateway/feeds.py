@@ -138,7 +138,7 @@ class _Feed:
 
 
 class Feeds:
-    """Keeps one shared change feed per client and `rewinds` value. A feed ends soon after its last reader leaves."""
+    """Keeps one shared change feed per client and `rewinds` option, until soon after its last reader leaves."""
 
     def __init__(self) -> None:
         self._feeds: dict[tuple[AsyncClient, bool], _Feed] = {}

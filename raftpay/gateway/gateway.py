@@ -41,8 +41,6 @@ _SCRAPE_S_MAX: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class GatewayOptions:
-    """The configuration of a gateway."""
-
     # The "host:port" addresses of the nodes' client ports.
     addresses: Sequence[str]
     # The CA certificate that signs the nodes' certificates, or None for a cluster without TLS.
@@ -74,8 +72,8 @@ class Gateway:
         self._paths = RouteTable((*ROUTES, *more_routes))
         # These track each token's share of the requests in progress, of request bodies, and of unread replies.
         self._requests, self._body_bytes, self._unread_bytes = FairShare(), FairShare(), FairShare()
-        # Requests whose token is not validated yet are counted by address, against a limit of their own. Four addresses
-        # can use up a limit, and must not be able to block valid tokens that way.
+        # Requests with an unvalidated token are counted by address, against a separate limit. Otherwise four addresses
+        # could fill the common limit, and block valid tokens.
         self._unauthenticated = FairShare()
         self.connections: Final = ConnectionsByToken()
         self._admission, self._exposure = AdmittedLineage(options.lineage), ExposureWarning()
@@ -163,7 +161,7 @@ class Gateway:
     async def _explained(
         self, error: ProblemError, request: web.BaseRequest, token: str, lineage: int | None
     ) -> ProblemError:
-        """Add to the problem of a write what its caller needs to know after a loss."""
+        """Add to a failed write's error the time of the data loss, or the right retry advice for a resent write."""
         if error.problem.code == "restored":
             self._clients.hold(reader := self._clients.reader(token))
             try:
@@ -326,7 +324,7 @@ class Gateway:
 
 
 async def _with_backup(call: ApiCall, handle: Callable[[], Awaitable[object]]) -> object:
-    """Run a write, and wait until it is in the backup. Using one client for both detects a loss in between."""
+    """Run a write, and wait until it is in the backup. Both use one client, so a restore in between is detected."""
     reply = await handle()
     await call.client.wait_for_backup()
     return reply

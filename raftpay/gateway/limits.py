@@ -15,8 +15,6 @@ from raftpay.wire.fair_share import LoopTimeBudget
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The size, time and count limits that apply to each gateway worker."""
-
     # The largest request body for a single account, transfer or transaction.
     body_bytes_max: int = 256 * 1024
     # The largest request body for a batch or an ISO 20022 message.

@@ -1,4 +1,4 @@
-"""Tells HTTP callers what a recovery may have lost, and adapts the advice on refusals for those who repeat it."""
+"""Tells HTTP callers what a recovery may have lost, and adjusts the retry advice for writes that they resend."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -16,27 +16,28 @@ _RESULTS: Final = {result.wire_name: result for result in CreateTransferResult}
 def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
     """Return the time after which a caller's payments may be missing, or None if the ledger has had no loss.
 
-    The open losses concern every caller. One who names its `lineage` has also not seen any loss since that lineage.
+    Open losses and the latest loss count for every caller. If `lineage` is given, so do all losses since that lineage.
     """
     unseen = next((at for at, loss in enumerate(losses) if loss.lineage_before == lineage), len(losses) - 1)
     return min((loss.time for at, loss in enumerate(losses) if loss.is_open or at >= unseen), default=None)
 
 
 async def add_loss_time(refused: Problem, reader: RecordClient, lineage: int | None) -> None:
-    """Fill in `lost_after` of the problem `restored`. It stays empty if the cluster does not answer."""
+    """Tell a caller who was refused as `restored` when the loss began (`lost_after`), if the cluster answers."""
     try:
         status = await reader.status()
         if not status.is_ready and status.leader_address:
-            # A follower may not have seen the opening of the ledger yet.
+            # Ask the leader, because a follower may not know yet that the restored ledger was opened.
             status = await reader.status(address=status.leader_address)
     except ClientError:
-        return  # The refusal is true without the time, so it must not become another error.
+        # The refusal is valid without the time of the loss, so a failed lookup must not replace it with another error.
+        return
     if (time := first_concerning(status.losses, lineage)) is not None:
         refused.lost_after = timestamp_of(time)
 
 
 def advise_repeat(refused: Problem) -> None:
-    """Correct the advice to use a new id, because the refusal of a repeat has not spent its id."""
+    """Drop the advice to use a new id: a write that was resent after a data loss keeps its id when it is refused."""
     result = _RESULTS.get(refused.code)
     if refused.retry == "new_id" and result is not None and result is not CreateTransferResult.ID_ALREADY_FAILED:
         refused.detail, refused.happened, refused.retry = repeat_sentence(result), "not_this_time", "same_id"

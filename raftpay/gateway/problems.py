@@ -79,7 +79,7 @@ KINDS: Final[dict[str, tuple[int, Happened, Retry]]] = {
 
 
 class ProblemError(RaftpayError):
-    """The exception that a handler raises to answer its request with a problem document."""
+    """A handler raises this to answer its request with a problem document."""
 
     def __init__(self, problem: Problem, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(problem.detail)

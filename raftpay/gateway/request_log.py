@@ -23,14 +23,12 @@ _log: Final = logging.getLogger("raftpay.gateway")
 _access_log: Final = logging.getLogger("raftpay.access")
 # The id is copied into a header of the reply without escaping, so only these characters are safe.
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9_:=+/-]{1,128}")
-# This is the form of the header in W3C Trace Context.
+# The format of the `traceparent` header (W3C Trace Context).
 _TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 _PATH_LENGTH_MAX: Final = 300
 
 
 class RequestLog:
-    """Writes the log lines about the requests of one worker."""
-
     def __init__(self, trusted_proxies: Sequence[Network], *, logs_all: bool) -> None:
         self._trusted_proxies, self._logs_all = trusted_proxies, logs_all
         logins, calls = ThrottledLog(_log, "login refused"), ThrottledLog(_log, "call refused")

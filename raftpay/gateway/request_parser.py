@@ -183,7 +183,7 @@ def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
     """Decode a JSON body, refusing duplicate keys. The decoder runs first, and rejects overly deep nesting."""
     try:
         body = decoder.decode(data)
-        # The check for duplicate keys is slow. A small body has none if it has as many `":` as distinct top-level keys.
+        # Look for duplicate keys (slow) only if the body is large, or has more `":` than distinct top-level keys.
         if len(data) > _SMALL_BYTES or len(_KEY_END.findall(data)) != len(_decode_keys(data)):
             _check_keys(data.decode())
     except msgspec.ValidationError as error:

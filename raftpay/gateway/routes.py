@@ -34,7 +34,6 @@ WAIT: Final = "Raftpay-Wait"
 REPEAT: Final = "Raftpay-Repeat"
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REPLAYED: Final = "Idempotent-Replayed"
-# Every reply carries these headers.
 HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _WRITE_S_MAX: Final = 60.0
 
@@ -61,7 +60,7 @@ class ApiCall(msgspec.Struct):
     token: str
     # The lineage (a number that changes with each loss of data) for which the operator has allowed writes.
     admitted_lineage: int
-    # True if the caller repeats a write after a loss, so that a refusal does not spend its id.
+    # True if the caller is resending a write that a restore lost. A refusal then leaves its id unused.
     is_repeat: bool = False
     # The status and extra headers of the reply, which the handler may change.
     status: int = 200
@@ -121,7 +120,6 @@ class Route:
     # Whether the larger size limit for bulk requests applies to the body.
     is_bulk: bool = False
     creates: bool = False
-    # Whether the route appears in the OpenAPI document.
     is_described: bool = True
     # False for a POST that does not write to the ledger, and so works even if no node answers.
     writes_ledger: bool = True

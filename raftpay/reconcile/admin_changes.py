@@ -35,7 +35,7 @@ class Affected(NamedTuple):
 def subjects_of(
     events: Sequence[Change], lookup: Callable[[Sequence[str]], list[AuditSubject | None]]
 ) -> dict[int, AuditSubject]:
-    """Return what each admin action among `events` changed, keyed by its time. `lookup` fetches that by audit id."""
+    """Return what each admin action in `events` changed, by timestamp. `lookup` fetches such subjects by audit id."""
     actions = [event for event in events if event.act]
     try:
         stored = lookup([audit_id(event.time) for event in actions]) if actions else []

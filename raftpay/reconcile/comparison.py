@@ -63,7 +63,7 @@ UNSAFE_TO_RESEND: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CH
 # A hold that ends without being posted has one of these statuses.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
-# The search for the point where the ledgers diverge reads this many rows at a time, and more only if none is usable.
+# The search for where the two ledgers diverge reads this many transfers at a time, and more if none is comparable.
 _PROBED: Final = 16
 _CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -212,7 +212,7 @@ class LedgerComparison:
         self._pairs_since = _PaymentFilter(lambda one: tuple(sorted((one.debit_account, one.credit_account))))
         # New payments that the old ledger had refused, keyed by the id under which `raftpay pay` had retried them.
         self._retried: dict[str, TransferRecord] = {}
-        # The `raftpay pay` runs of the old ledger whose run number, and so whose payment ids, a new run has reused.
+        # The old ledger's runs of `raftpay pay` whose number, and so whose payment ids, the new ledger has reused.
         self._replaced = set[str]()
         # The holds that the current page refers to, as the old ledger has them.
         self._holds: dict[str, TransferRecord] = {}
@@ -254,7 +254,7 @@ class LedgerComparison:
                 yield TransferFinding(TransferFate.OTHERWISE, None, now, why)
 
     def _note_holds(self, rows: Sequence[TransferRecord]) -> None:
-        """Record which holds of the old ledger were captured or ended by these rows of the new ledger."""
+        """Record which holds of the old ledger were captured or ended by these transfers of the new ledger."""
         holds = self._old.lookup_transfers([row.hold_id for row in rows])
         rows = [row for row, hold in zip(rows, holds, strict=True) if hold is not None]
         for now, then in zip(rows, self._old.lookup_transfers([row.id for row in rows]), strict=True):
@@ -318,7 +318,8 @@ class LedgerComparison:
             now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
             if now is not None and _is_shared(then, now):
                 continue
-            # A retry's id does not name its `raftpay pay` run, so it may belong to a run whose number was reused.
+            # If the number of this `raftpay pay` run was reused, the operator must decide. A retry's id does not name
+            # its run, so it may belong to a run whose number was reused.
             if self._replaced and (run_record(then.id) in self._replaced or _is_retry(then)):
                 yield TransferFinding(TransferFate.DECIDE, then, now, _ANOTHER_RUN)
             elif then.id in self._replaced:
@@ -338,7 +339,7 @@ class LedgerComparison:
                 yield TransferFinding(TransferFate.AGAIN, then, now)
 
     def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
-        """Return the `raftpay pay` runs of these records whose number belongs to a different run in the new ledger."""
+        """Return the runs of `raftpay pay` in `records` whose run number the new ledger has given to another run."""
         asked = list(dict.fromkeys(run_record(record.id) for record in records))
         begun = [one for one in (*records, *self._old.lookup_transfers(asked)) if one is not None and is_run(one)]
         found = self._find(one.id for one in begun)
@@ -506,7 +507,7 @@ class _PaymentFilter:
 
 
 def _is_shared(then: TransferRecord, now: TransferRecord) -> bool:
-    """Return whether both records are the same row, made before the recovery.
+    """Return whether the old and the new ledger's records are one transfer, made before the recovery.
 
     Equal timestamps prove that, except for an imported transfer, whose sender chooses the timestamp.
     """
@@ -527,7 +528,7 @@ def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
 
 
 def _by_hold_id(record: TransferRecord) -> TransferRecord:
-    """Return the record as its sender would know it: naming the hold's id, not an internal row of that hold."""
+    """Return the transfer with the hold id that its sender used, in place of the ledger's internal id for the hold."""
     return replace(record, target_id=record.hold_id) if " " in record.target_id else record
 
 

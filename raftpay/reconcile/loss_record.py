@@ -26,13 +26,13 @@ def try_losses(client: Client) -> list[LossInfo] | None:
 
 @dataclass(frozen=True, slots=True)
 class ComparedLoss:
-    """Says which of the ledger's losses a comparison is about."""
+    """The recorded data loss that one run of `raftpay reconcile` examines."""
 
-    # The loss of the cluster whose data was named, or None if the ledger has recorded none for it.
+    # The loss suffered by the cluster whose data --old names, or None if the ledger has recorded none.
     loss: LossInfo | None
-    # True if that data has everything that the old cluster can have acknowledged.
+    # True if the data named by --old has every write that the old cluster can have acknowledged.
     is_complete: bool
-    # The open losses before this one, which rule out an all-clear.
+    # The earlier losses that are still open. While there are any, the command cannot report success.
     open_before: Sequence[LossInfo]
 
     @classmethod
@@ -45,7 +45,7 @@ class ComparedLoss:
         return cls(loss, is_complete, [one for one in losses[:place] if one.is_open])
 
     def postponed(self, skipped: Collection[str], *, remembers: bool) -> set[str]:
-        """Return the skipped names that hold for this run only."""
+        """Return the --skip names that will not be remembered, so that a later reconcile would replay them."""
         return set() if remembers else {*skipped} - {*(self.loss.skipped if self.loss else ())}
 
     def record(self, client: Client, skipped: Collection[str], *, remembers: bool, is_reconciled: bool) -> bool:

@@ -42,7 +42,7 @@ class MistakeFilter:
         self._withheld: dict[str, str] = {}
         self._funded: dict[str, str] = {}
         self._drained: dict[str, str] = {}
-        # The mistake because of which the rest of the current linked chain or transaction is withheld, or "".
+        # While the rest of a linked chain or transaction is being withheld, the id of the mistake behind it. Else "".
         self._chain = ""
 
     def is_mistake(self, id_: str) -> bool:
@@ -62,7 +62,7 @@ class MistakeFilter:
             )
 
     def revise_all(self, legs: Sequence[TransferFinding]) -> list[TransferFinding]:
-        """Revise the findings for one transfer or for all legs of a transaction. If one leg is withheld, all are."""
+        """Withhold a lost transfer if it is a mistake or depends on one. A transaction's legs are withheld together."""
         if len(legs) > 1:
             records = [leg.record for leg in legs]
             self._chain = next(

@@ -127,7 +127,7 @@ def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator
     if new.losses is not None:
         closed = {loss.bootstrap_id for loss in new.losses if loss.is_closed}
         others = [other for other in (*others, *(loss.bootstrap_id for loss in new.losses)) if other not in closed]
-        # The latest loss has no record until the ledger is opened, and never has one in a test copy.
+        # Add the latest loss if the ledger has no record of it, which is the case in a test copy or before opening.
         others += [new.lost_id] if new.epoch.is_copy or not new.epoch.is_open else []
     else:
         if old.bootstrap_id in new.ancestors and new.lost_id in new.ancestors:

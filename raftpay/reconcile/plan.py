@@ -72,9 +72,9 @@ class PlanOptions:
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()
-    # What earlier runs skipped with --remember. Only the same name, or an item's full id, in `include` overrides it.
+    # The names that earlier reconciles skipped with --remember. `include` overrides one only by that name or a full id.
     skipped_before: Collection[str] = ()
-    # True if senders never make a payment again under another id, so an equal payment since is no reason for doubt.
+    # True if senders never resend a payment under a new id. An equal payment made since the loss is then no duplicate.
     trusts_ids: bool = False
     # The names in `include` and `skip` that have matched an id so far.
     matched: set[str] = field(default_factory=set)

@@ -119,7 +119,7 @@ def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger
 
 
 def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
-    """Yield the ids that the old ledger has refused, from the start of the history segment with row number `row`."""
+    """Yield the ids that the old ledger has refused, starting at the history segment that has transfer row `row`."""
     if archive is not None:
         for manifest in (header.manifest for header in archive.sealed.headers[: old.boundaries[0].number]):
             if manifest.rows.last >= row and manifest.failed.count:
@@ -144,8 +144,8 @@ class _Planner(LedgerComparison):
         self._since = max(0, shared_until(old, new) - 1)
         # The verdict for each transfer id, and each ("account", id), that will not be replayed.
         self._absent: dict[str | tuple[str, str], PlanVerdict] = {}
-        # `_differs_from` is the first value date on which the two ledgers' totals will differ. `_expired` has the
-        # current page's result of `_last_before_expiry`.
+        # `_differs_from` is the first value date on which the two ledgers' totals will differ. `_expired` has, for each
+        # expired hold on the current page, the id of the last request that placed or changed it.
         self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
         # Maps each lost capture of the current page to its hold, if that hold has ended in the new ledger.
@@ -225,7 +225,7 @@ class _Planner(LedgerComparison):
                 self._new_days[now.id] = self._counted_on(now)
 
     def _moves_to_today(self, record: TransferRecord) -> bool:
-        """Return whether the transfer must count today, because its day is closed now or precedes what it reverses."""
+        """Return whether to redate the transfer to today: its day is closed, or precedes the payment it reverses."""
         day, earliest = self._counted_on(record), 0
         if day >= self._today:
             return False
@@ -235,7 +235,7 @@ class _Planner(LedgerComparison):
 
     @cached_property
     def _closed(self) -> int:
-        """Return the number of the last day that the new ledger has closed since the recovery, or 0."""
+        """Return the last accounting day (as a day number) that the new ledger has closed since the recovery, or 0."""
         days = (one.name for one in self._decided if one.kind == SubjectKind.PERIOD_LOCK)
         return max(map(day_number, map(date.fromisoformat, days)), default=0)
 
@@ -277,7 +277,7 @@ class _Planner(LedgerComparison):
             yield PlanItem("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
 
     def _was_opened_otherwise(self, then: AccountRecord, now: AccountRecord) -> bool:
-        """Return whether the account was created again with another limit or metadata, and has kept that since."""
+        """Return whether the new ledger has recreated this account with another limit or metadata, unchanged since."""
         differs = {
             "limit_set": now.overdraft_limit != then.overdraft_limit,
             "metadata_set": now.metadata != then.metadata,
@@ -388,7 +388,8 @@ class _Planner(LedgerComparison):
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
         if all(leg.fate is TransferFate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
-            # A request that was replayed with --include looks like a late resend too. Do not ask about it again.
+            # A request that was replayed with --include looks like a late resend too. Do not ask about it again, unless
+            # --skip also names it.
             if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
                 self._choices.skip, ids
             ):
@@ -406,7 +407,7 @@ class _Planner(LedgerComparison):
         yield self._unless_doubtful(item, revised) if verdict is PlanVerdict.BRING else item.with_verdict(verdict, why)
 
     def _obstacle(self, legs: list[TransferFinding], revised: list[TransferFinding]) -> tuple[PlanVerdict, str]:
-        """Return the verdict and reason that keep these transfers out even with --include, or else (BRING, "")."""
+        """Return the verdict and reason if these transfers cannot be replayed even with --include, else (BRING, "")."""
         if any(leg.fate is TransferFate.UNDONE for leg in revised):
             return PlanVerdict.OMITTED, _MISTAKE
         if legs[0].fate is TransferFate.NOTHING:

@@ -45,9 +45,7 @@ _OTHER_RESULTS: Final = {AHEAD: "it is dated after the nodes' clocks", MALFORMED
 
 @dataclass(slots=True)
 class PlanSummary:
-    """Summarizes a plan for display."""
-
-    # The totals of the items that can come back, keyed by kind.
+    # The totals of the lost items that can be replayed, keyed by kind.
     kinds: dict[str, FindingTotals] = field(default_factory=lambda: defaultdict(FindingTotals))
     # The ids of all items that can come back, if `summarize_plan` was called with `with_ids`.
     ids: list[str] = field(default_factory=list)
@@ -88,9 +86,9 @@ def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> Plan
 
 
 def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem]) -> PlanSummary:
-    """Summarize the items that `plan` meant to replay, but that the later plan `rest` no longer replays.
+    """Summarize the items that dropped out of the replay between the first `plan` and the later plan `rest`.
 
-    There are such items only if the new ledger changed in between. `items`, the items of `plan`, is read only then.
+    That happens only if the new ledger changed in between. Only then is `items`, the first plan's items, read.
     """
     before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
     dropped = after - before

@@ -78,7 +78,7 @@ class FindingTotals:
     count: int = 0
     # The total amount for each currency, in minor units.
     amounts: dict[str, int] = field(default_factory=dict)
-    # The ids of the first few findings.
+    # The ids of the first few differences of this kind.
     first: list[str] = field(default_factory=list)
 
     def add(self, id_: str, currency: str = "", amount: int = 0) -> None:
@@ -185,7 +185,7 @@ class _DecisionOrder:
         self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
 
     def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
-        """Mark a transfer, or all legs of a transaction, as needing a decision if an earlier decision affects it."""
+        """Leave a lost transfer or transaction to the operator too, if it depends on an earlier undecided payment."""
         fate, records = legs[0].fate, [leg.record for leg in legs]
         # Transfers that were withheld because of a mistake delay nothing here. mistakes.py tracks what depends on them,
         # and lets the operator overrule that with --unaffected.
@@ -229,7 +229,7 @@ class ReportFiles:
     """
 
     def __init__(self, path: Path) -> None:
-        """Raise ConfigError if any of the files exists. It may be from an earlier run, and partly paid."""
+        """Raise ConfigError if a report file exists: it may be from an earlier reconcile, and partly paid."""
         # The decimals of the old ledger's custom units, which are filled in once that ledger has been read.
         self.units: dict[str, int] = {}
         self.payments = _OutputFile(path, PAYMENT_COLUMNS, self.units)
@@ -302,7 +302,7 @@ class ReportFiles:
         self._in_rest.update(accounts)
 
     def add_transaction(self, event: Transaction, legs: Sequence[TransferFinding]) -> None:
-        """Write a lost transaction to the right file. `legs` must come from `revise_transaction`."""
+        """Write a lost transaction to the JSON or the decisions file. `legs` come from `revise_transaction`."""
         if legs[0].fate is TransferFate.LOST:
             used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
             self._add_to_rest(event, [*used, *(one.account_id for one in event.conditions)])

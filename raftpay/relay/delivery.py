@@ -38,7 +38,6 @@ class Delivery:
 
     def __init__(self, sender: Sender, position: EndpointPosition) -> None:
         self.sender, self._position, self._name = sender, position, position.path.name
-        # The number of confirmed events, and the number of failed attempts, for the metrics.
         self.confirmed = self.failures = 0
         # The earliest monotonic time for the next request. The receiver's Retry-After header sets it.
         self.not_before = -math.inf

@@ -32,8 +32,6 @@ class DeliveryError(RaftpayError):
 
 
 class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings that webhook and NATS endpoints have in common."""
-
     url: Text
     # Where a new endpoint starts in the event feed: a cursor, "start" or "end". The user must choose, because "start"
     # could repeat events that the receiver already has, and "end" could skip events that it needs.

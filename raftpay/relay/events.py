@@ -19,13 +19,11 @@ _KEPT_IN_SHORT: Final = ("sequence", "cursor", "kind", "time", "by", "is_linked"
 
 
 class RelayEvent(Struct, gc=False):
-    """One event that is waiting to be delivered to an endpoint."""
-
     # The event's position in the change feed, which also serves as its id.
     cursor: str
     kind: str = ""
     time: int = 0
-    # The event encoded as JSON.
+    # The event as JSON.
     body: bytes = b""
     accounts: Collection[str] = ()
     # True if the event needs no sending: the receiver has confirmed it, or it only serves to advance the cursor.

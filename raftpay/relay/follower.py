@@ -159,7 +159,7 @@ class EndpointFollower:
         log_line(_log, logging.WARNING, message, endpoint=self.name, kept=self.position.progress.cursor)
 
     def _end_stop(self) -> None:
-        """Allow a new attempt if the receiver had answered HTTP 410 (Gone). A wait for Retry-After is not cut short."""
+        """Resume an endpoint that an HTTP 410 (Gone) reply had stopped. A wait for Retry-After is not cut short."""
         if self.delivery.not_before == math.inf:
             self.delivery.not_before = -math.inf
 
@@ -257,7 +257,8 @@ class EndpointFollower:
         if not self._endpoint.rewinds:
             then = f"run `raftpay relay skip {self.name} {event.cursor}`"
             if not self.position.reply.is_kept:
-                # Suggest the cursor with its new prefix. The relay notices an edit only if the file's text changes.
+                # Suggest the cursor with the restored ledger's prefix, because the relay notices an edit only if the
+                # file's text changes.
                 place = f"{lineage_of(event.cursor)}-{after.partition('-')[2]}" if order_of(after) else "@0"
                 then = f"write {place} into its position file"
             why = (

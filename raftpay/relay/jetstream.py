@@ -197,7 +197,7 @@ _IN_FLIGHT_BYTES_MAX: Final = 1024 * 1024
 _HEADER_BYTES: Final = 256
 _ACK_S_MAX: Final = 5.0
 _QUIET_S: Final = 1.0
-# These are error codes of the JetStream API.
+# Error codes of the JetStream API.
 _TOO_LARGE: Final = 10054
 _WRONG_SEQUENCE: Final = 10071
 _ID_IN_PROCESS: Final = 10158

@@ -41,8 +41,8 @@ _DEADLINE_S: Final = 4.0
 # that time, but waits at least _RENEWAL_S_MIN seconds.
 _RENEWAL_SHARE: Final = 0.4
 _RENEWAL_S_MIN: Final = 0.2
-# The relay stops sending some time before the cluster's lease ends, so that its last requests can finish. That margin
-# always leaves this many seconds of the lease usable, which is enough to renew it without a pause.
+# The relay stops sending shortly before the cluster's lease ends, so that its last requests can finish. At least this
+# many seconds of each lease stay usable, which is enough to renew it without a pause.
 _UNRESERVED_S: Final = 5.0
 # A single thread writes all position files, so that the writes stay in order.
 _disk: Final = ThreadPoolExecutor(1)
@@ -57,7 +57,7 @@ class _State(Struct, frozen=True):
     cursor: str
     lineage: str | None
     replayed: int
-    # The cursor file's content before this save. A crash can leave that content in place, and it is no manual edit.
+    # The cursor file's previous content. If a crash leaves it in place, it must not be mistaken for a manual edit.
     previous: str = ""
 
 

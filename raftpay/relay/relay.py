@@ -88,8 +88,8 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
             return WebhookSender(endpoint, folder)
         near = [one for one in endpoints.nats.values() if one.url == endpoint.url]
         if sum(f"{one.subject}.".startswith(f"{endpoint.subject}.") for one in near) > 1:
-            # Another endpoint publishes under the same subject. Sending several events at once is safe only for a
-            # stream's sole publisher, and the stream's configuration does not reveal the second one.
+            # Another endpoint publishes under the same subject, which the stream's configuration does not reveal. Send
+            # one event at a time, because sending several is safe only for a stream's sole publisher.
             endpoint = replace(endpoint, in_flight=1)
         return JetStreamSender(endpoint, folder, [one.subject for one in near if one.stream == endpoint.stream])
     except ConfigError as error:

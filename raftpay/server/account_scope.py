@@ -111,7 +111,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
     """Return (transaction id, id of the reversed transaction) for each conditional reversal in the request."""
-    # A reversal has the weight of LEGS_MAX events, so a request with fewer events contains no reversal.
+    # A reversal counts as LEGS_MAX events, so a request with a lower count cannot contain one.
     if request.event_count < LEGS_MAX or not request.is_transactions:
         return []
     events = _batch_of(request.encoded).events

@@ -74,10 +74,9 @@ class AdminOperations:
         self._changes: set[asyncio.Task[None]] = set()
 
     def _is_audited(self, call: Call) -> bool:
-        """Return whether this call is recorded as an audit event.
+        """Return whether to record this call as an audit event, which needs a named caller and an open ledger.
 
-        It is not if the caller has no name, if a member is too old for audit events, or if the ledger is closed. The
-        call is then handled without one, so that even a closed ledger's cluster can change its members.
+        Every member must also support audit events. Other calls run unrecorded, so a closed cluster can change members.
         """
         return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
@@ -112,7 +111,7 @@ class AdminOperations:
     def add_access(self, call: Call, request: ExpiringAccess) -> None:
         role, accounts = request.role.value, request.accounts
         if request.name == call.caller.name:
-            # Refuse, because an entry under the caller's own name would also restrict the caller's certificate.
+            # Refuse a token named like its granter, as its role would also restrict the granter's certificate.
             call.refuse(
                 FORBIDDEN, f"{request.name} is your own name: it would be limited to this role permanently. Use another"
             )
@@ -146,7 +145,7 @@ class AdminOperations:
         self._change_access(call, description, entry)
 
     def _check_expiry(self, call: Call, entry: Access) -> None:
-        """Raise ProtocolError if new access has expired already, or would outlast the access of its granter."""
+        """Raise ProtocolError if the access being granted has already expired, or would outlast the granter's own."""
         if self._ledger.access.get(entry.name) == entry:
             return  # This is a retry of a grant that was already made.
         if 0 < entry.expires_at <= (now_ns := self._group_commit.proposer.now_ns()):
@@ -266,7 +265,7 @@ class AdminOperations:
             self._changes.add(task)
             task.add_done_callback(self._changes.discard)
 
-        # Skip the audit event if this leader is to be removed. It only hands over, and the next leader does the rest.
+        # A leader asked to remove itself writes no audit event: it hands over, and the next leader does the rest.
         if self._is_audited(call) and description != f"remove_member {self._raft.options.name}":
             self._submit(_AuditedCall(call, begin), description, None)
         else:

@@ -1,4 +1,4 @@
-"""Compares the backup mode that the cluster file asks for with the one in force, and says why payments must wait."""
+"""Works out whether the backup should be synchronous but is not yet, and whether payments must wait for it."""
 
 from typing import Final
 
@@ -19,12 +19,15 @@ class BackupMode:
         self._fence, self._tail = protection.fence, protection.tail
         self._has_lease = config is not None and config.lease_s is not None
         self._is_in_file = config is not None and config.synchronous
-        # Why the last attempt to begin the mode failed, or "".
+        # Why the last attempt to make the backup synchronous failed, or "".
         self.begin_problem = ""
 
     @property
     def _is_missing(self) -> bool:
-        """Return whether the mode is wanted but not in force. A successor with a lease inherits the wish."""
+        """Return whether this open ledger's backup should be synchronous, but is not yet.
+
+        It should if the cluster file says so, or if this cluster has a lease and its predecessor used that mode.
+        """
         if not (self._is_in_file or (self._has_lease and MODE_KEY in self._ledger.settings)):
             return False
         epoch = self._machine.epoch
@@ -32,17 +35,17 @@ class BackupMode:
 
     @property
     def is_beginning(self) -> bool:
-        """Return whether this node, if it leads, must begin the mode before it takes payments."""
+        """Return whether this node, if it leads, must make the backup synchronous before it takes payments."""
         return self._is_missing and self._raft.command_version >= SYNCHRONOUS_VERSION
 
     @property
     def waits_for_upgrade(self) -> bool:
-        """Return whether the mode is wanted, but payments go on without it because a member does not know it."""
+        """Return whether the backup should be synchronous, but stays asynchronous until every member is upgraded."""
         return self._is_missing and 0 < self._raft.command_version < SYNCHRONOUS_VERSION
 
     @property
     def refusal(self) -> str:
-        """Return why the mode keeps this leader from taking writes and what to do, or "" if it does not."""
+        """Return why the synchronous backup keeps this leader from taking writes, with advice, or "" if it does not."""
         if self.begin_problem and self.is_beginning:
             return f"the backup is to be synchronous, and payments begin when it is: {self.begin_problem}"
         if self._raft.gate.held_s <= _HELD_S_MAX or self._raft.role != "leader":

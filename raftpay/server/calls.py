@@ -43,7 +43,7 @@ class CallerConnection(Protocol):
 
     @property
     def caller(self) -> Caller:
-        """Return the caller that is authenticated on this connection."""
+        """Return the authenticated caller."""
         ...
 
     def identify(self, caller: Caller) -> None:

@@ -82,7 +82,7 @@ def changes_after(
         make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
         page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
         if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
-            # Withhold a cursor from after the unreported data loss. Its reader would never be told about that loss.
+            # Withhold a cursor from after an unreported data loss, or its reader would never learn of the loss.
             raise NotCommitted(_UNOPENED)
         return replace(page, losses=losses, is_copy=epoch.is_copy)
     if after == "end":
@@ -150,7 +150,6 @@ class ChangeWaiters:
             self._waiting[call] = request, self._loop.call_later(request.wait_s, self._wake, call)
 
     def close(self) -> None:
-        """Refuse all waiting calls, because the node is stopping."""
         while self._waiting:
             call, (_, timer) = self._waiting.popitem()
             timer.cancel()

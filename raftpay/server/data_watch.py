@@ -69,7 +69,7 @@ class DataWatch:
         return ""
 
     def look(self) -> StorageError | None:
-        """Check the files now. Return the error that must stop the node, or None."""
+        """Check now for deleted or replaced data files. Return the error that must stop the node, or None."""
         try:
             self._files.check()
             if not self._replica.raft.failure.done():

@@ -44,7 +44,8 @@ class EpochChanger:
         if not self._machine.synchronous_term:
             self._proposer.propose([], closed)
             return
-        # No entry is released any more, not even the closing one. It only tells the successor that it need not wait.
+        # Propose the closing entry once per term. After a takeover the synchronous backup lets no entry be applied, so
+        # this one serves only to tell the successor, through the backup, that it need not wait.
         if self._closing_term != self._raft.term and self._proposer.propose([], closed):
             self._closing_term = self._raft.term
         why = "another cluster has taken over this ledger"
@@ -54,14 +55,14 @@ class EpochChanger:
         )
 
     def _completed(self, new_epoch: Epoch) -> Epoch:
-        """Add what only the leader knows at the moment of the change, as far as the command version can store it."""
+        """Return the epoch with the leader's additions: loss tracking if the command version has it, and the fork."""
         is_opening = new_epoch.is_open and not self._machine.epoch.is_open
         if is_opening and self._proposer.version >= LOSSES_VERSION:
             new_epoch = replace(new_epoch, tracks_loss=True)
         return self._with_fork(new_epoch)
 
     def _with_fork(self, new_epoch: Epoch) -> Epoch:
-        """On a standby, add to the new epoch the position up to which its events are the same as the primary's."""
+        """On a standby, record in the epoch how far its change feed matches the primary's (the fork position)."""
         is_standby = self._machine.epoch.lineage != self._raft.bootstrap_id
         if is_standby and new_epoch.fork is None and self._proposer.version >= SETTINGS_VERSION:
             return replace(new_epoch, fork=self._ledger.changes.end)

@@ -18,11 +18,12 @@ _TIMER_S_MIN: Final = 0.005
 _RETRY_S: Final = 0.25
 # How long to wait for a new leader to become ready, which happens as soon as its first entry is committed.
 _READY_S: Final = 0.05
-# An idle leader sweeps this long after the last command.
+# An idle leader proposes an empty command this long after the last command.
 _IDLE_INTERVAL_NS: Final = 10 * 10**9
-# With a synchronous backup it sweeps sooner, so that a standby can take a short silence for a disaster.
+# With a synchronous backup, empty commands come more often, so that a standby can detect a dead primary sooner.
 _SYNCHRONOUS_INTERVAL_NS: Final = 2 * 10**9
-# While digests differ and no majority agrees, no client is answered, so the nodes compare again sooner.
+# Empty commands make the nodes compare ledger digests. They come this often while no majority agrees on a digest,
+# because no client is answered until one does.
 _DISPUTED_INTERVAL_NS: Final = 10**9
 
 

@@ -54,7 +54,6 @@ class WriteDeadlines:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, call: Call, request: CheckedRequest, *, is_single: bool) -> QueuedWrite:
-        """Wrap the request in a QueuedWrite, and start its timeout."""
         deadline = self._loop.time() + self._timeout_s
         if self._timer is None:
             self._timer = self._loop.call_at(deadline, self._refuse_overdue)
@@ -109,7 +108,7 @@ class GroupCommit:
         self._throttle_timer: asyncio.TimerHandle | None = None
         # Writes are paused while the archiving of history catches up. This timer ends the pause.
         self._pause_timer: asyncio.TimerHandle | None = None
-        # While writes are paused, small requests with this many more events in total are still let through.
+        # How many more events of small requests are let through during the current pause of writes.
         self._pause_events = 0
         # How many commands of small requests have overtaken a waiting large request in a row.
         self._overtaking_count = 0
@@ -148,7 +147,7 @@ class GroupCommit:
             self._lifecycle.check_writable()
 
     def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False) -> None:
-        """Queue a checked request. Its call is later refused, or answered with [timestamp, results].
+        """Queue a validated write. Its call is later refused, or answered with [timestamp, results].
 
         With `is_single`, which is for an operator's action, the answer is [timestamp, result].
         """
@@ -301,6 +300,7 @@ class GroupCommit:
     def _tell_drained(self) -> None:
         if self._drained is None or self._drained.done() or self._queue:
             return
-        # A command that the synchronous backup holds back may never finish, so it counts only while a caller waits.
+        # Draining is over when no command is in flight, or when those left wait for the synchronous backup (possibly
+        # forever) and no client waits for them.
         if not self.proposer.in_flight or (self._raft.gate.is_holding and not any(self.proposer.unanswered_writes())):
             self._drained.set_result(None)

@@ -71,8 +71,8 @@ def _in(*fields: str) -> AccountsUsed:
     return lambda request: [attrgetter(field)(request) for field in fields]
 
 
-# Each of these lists the accounts that a caller limited to a prefix must own to send a query. NO_ACCOUNT lets any
-# caller send it, which is right if the answer leaves out other callers' accounts.
+# Values for `uses`: the accounts that a caller limited to an account prefix must own to send the query. NO_ACCOUNT lets
+# any caller send it, which is right if the answer leaves out other callers' accounts.
 ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.

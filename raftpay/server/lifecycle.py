@@ -30,8 +30,8 @@ class LedgerFacts(Struct, frozen=True, gc=False):
     is_open: bool
     # True if this leader needs a lease from the backup target to acknowledge writes, and has none at the moment.
     has_lost_lease: bool
-    # The fence has confirmed that no other cluster took over, or the ledger has no fence. A leader whose backup is to
-    # be synchronous has also made it so.
+    # True if the backup target has shown that no other cluster took over, or that check does not apply. If the backup
+    # should be synchronous, a leader must also have switched that on.
     is_confirmed: bool
 
 
@@ -109,7 +109,7 @@ RULES: Final = {
 
 
 class Lifecycle:
-    """Applies `decide_state` and `RULES` to a running node."""
+    """Tells whether a running node may take writes and answer reads, based on the state of its ledger."""
 
     def __init__(self, replica: Replica, protection: Protection, mode: BackupMode, host: HostPort) -> None:
         self._raft, self._machine = replica.raft, replica.machine

@@ -63,7 +63,7 @@ def _request(events: Sequence[Transfer]) -> bytes:
 
 
 def token_mark(token_hash: bytes) -> CheckedRequest:
-    """Return the request that marks a new token as unable to settle holds whose owner is not recorded."""
+    """Return the request that bars a new token from settling old holds, which do not record who placed them."""
     encoded = _request([_mark(_mark_id(token_hash))])
     return CheckedRequest(msgspec.Raw(encoded), len(encoded), 1)
 
@@ -253,7 +253,10 @@ class LimitedWrites:
             self._reads.submit_local(write, self._check(write, request, prefix))
 
     def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
-        """Check the rights of a caller limited to `prefix`, which can read the disk. Then submit or refuse."""
+        """Submit the write if the caller, limited to the accounts of `prefix`, may make it. Otherwise refuse it.
+
+        The check can read the disk.
+        """
         term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
         pause = [None] if request.size_bytes > 64 * KIB else []
         events = transfers_in(request)

@@ -105,7 +105,6 @@ class Metrics(Collector):
             self._led_term = sample.term
 
     def render(self) -> bytes:
-        """Return all metrics in Prometheus's text format."""
         self.add_up()
         with self._lock:
             return generate_latest(self._registry)
@@ -193,7 +192,7 @@ CONNECTIONS_MAX: Final = 8
 CONNECTION_TIMEOUT_S: Final = 5.0
 # The server sleeps this long after each connection, because its threads compete with the event loop for the GIL.
 PAUSE_S: Final = 0.02
-# This is the content type of Prometheus's text format. The health checks use it too, since it is plain text.
+# The content type of Prometheus's text format, which also suits the plain text of the health checks.
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 _PathHandler = Callable[[str], tuple[HTTPStatus, bytes]]

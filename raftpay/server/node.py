@@ -72,7 +72,7 @@ class NodeParts:
     data_watch: DataWatch | None
     # Turns a former primary into a standby. It is None in the simulator, and without a [backup] or [standby] section.
     rejoining: "NodeRejoin | None"
-    # True if this cluster is no longer a standby, although its cluster file still has a [standby] section.
+    # True if this cluster has stopped being a standby, although its cluster file still has a [standby] section.
     was_standby: bool
     # Wraps the function that starts each request. The simulator uses this to record the requests.
     watched: Callable[[BeginRequest], BeginRequest] = lambda begin: begin

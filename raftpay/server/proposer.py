@@ -120,6 +120,7 @@ class CommandProposer:
         ):
             return False
         try:
+            # A command that repeats the current epoch only records a request, so it starts just one nanosecond later.
             # `take` returns a time after every time in the log. This leader has applied the entries of earlier terms,
             # and has chosen the times of its own term itself.
             is_still = new_epoch is not None and new_epoch.is_same(self._machine.epoch)

@@ -58,11 +58,11 @@ class FencePort(Protocol):
         """Why this leader cannot acknowledge writes and what to do. It is "" if it can, or is still checking."""
 
     async def wait_until_backed_up(self, index: int) -> None:
-        """Return once every successor will find the log up to the applied entry `index`. Raises StorageError."""
+        """Wait until every successor will find the log up to the applied entry `index`. Raises StorageError."""
 
 
 class TailPort(Protocol):
-    # Why the last attempt to ship failed, or "".
+    # Why the last upload to the synchronous backup failed, or "".
     problem: str
 
     def ship(self) -> None:
@@ -74,10 +74,10 @@ class TailPort(Protocol):
 
 class TakeoverPort(Protocol):
     async def predecessor(self) -> Predecessor:
-        """Describe the cluster that `claim_ledger` would replace. Raises NotCommitted."""
+        """Describe the old cluster that opening this restored ledger would close. Raises NotCommitted."""
 
     async def claim_ledger(self, replaces: int | None) -> bool:
-        """Make this restored cluster the successor of its origin, and return whether nothing was lost.
+        """Take the ledger over from the cluster that it was restored from, and return True if nothing was lost.
 
         Raises NotCommitted, Rejected or OutcomeUnknown.
         """

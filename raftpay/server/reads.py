@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftpay.node")
 
-# A queued query: (its call, the iterator that computes the answer, whether it can hold over LIGHT_ROWS_MAX rows).
+# A queued query: (its call, the iterator that computes the answer, whether it may load over LIGHT_ROWS_MAX rows).
 PendingQuery = tuple[Call, Iterator[DiskJob | None], bool]
 
 # Queries give the event loop back after running for this many seconds.
@@ -57,7 +57,7 @@ class QueryScheduler:
         self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
         # For each caller, the connections whose next query can run. Callers and connections take turns in this order.
         self._ready: dict[str, deque[CallerConnection]] = {}
-        # For each caller, the connections whose next query can hold many rows. Only the first HEAVY_MAX of them run.
+        # For each caller, the connections whose next query may load many rows. Only the first HEAVY_MAX of them run.
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         self._is_due = False
         self.counts, self.sizes = FairShare(), FairShare()
@@ -96,7 +96,6 @@ class QueryScheduler:
                 self._loop.call_soon(self._answer_some)
 
     def close(self) -> None:
-        """Refuse all queued queries, because the node is stopping."""
         for queue in self._queues.values():
             for call, _, _ in queue:
                 self.update_counts(call, -1)
@@ -234,7 +233,7 @@ class LinearizableReads:
 
     def _has_room(self, call: Call) -> bool:
         name, counts, sizes = call.caller.name, self._scheduler.counts, self._scheduler.sizes
-        # Double the limit for a connection's only request, so that other connections' floods cannot lock it out.
+        # Limit the waiting reads. A connection's only request gets twice the limit, so a flood cannot lock it out.
         if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):
             call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
         elif call.size_bytes > _SHORT_BYTES_MAX and not sizes.has_room(name, call.size_bytes, self._size_bytes_max):
@@ -242,7 +241,6 @@ class LinearizableReads:
         return call.is_open
 
     async def close(self) -> None:
-        """Cancel the current read barrier and refuse the waiting reads."""
         if self._round is not None:
             self._round.cancel()
             await asyncio.gather(self._round, return_exceptions=True)

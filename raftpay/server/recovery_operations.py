@@ -66,7 +66,7 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
     """
     if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
         return True
-    # Find the recovery that lost data. If it has no `fork`, an older release made it, which has no `admit_writes`.
+    # Find the recovery that lost data. If its record lacks `fork`, it was made by a release without `admit_writes`.
     loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
     return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
 
@@ -94,7 +94,7 @@ class LossOperations:
         self._close(call, request.bootstrap_id, "waived", request.reason)
 
     def _close(self, call: Call, bootstrap_id: int, state: LossState, reason: str) -> None:
-        # A waived loss can still be reconciled if an old disk turns up, but not the other way round.
+        # An admin may have waived the loss and then found an old disk, so "waived" can become "reconciled". Never back.
         if self._loss(bootstrap_id).state in (state, "reconciled"):
             call.answer((self._ledger.time, 0))
         else:
@@ -245,15 +245,16 @@ class EpochOperations:
         if epoch.is_open or epoch.successor:
             return
         acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
-        # Let gateways write at once, unless an earlier data loss is still waiting for an operator's approval.
+        # If this failover may have lost data and the standby was armed to admit writes, let gateways write at once. An
+        # earlier loss that still awaits an operator's approval prevents this.
         if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
             acts.append(admission_event(BY, after.lineage))
         self._epoch_changer.change_automatically(acts, after)
 
     def _opened_epoch(self, *, is_complete: bool) -> Epoch:
-        """Return the epoch that opens this ledger. `is_complete` says that a synchronous backup has lost nothing."""
+        """Return the epoch that opens this ledger. `is_complete` is true if a synchronous backup saved every entry."""
         epoch, own = self._machine.epoch, self._raft.bootstrap_id
-        # If the old cluster's final entry names this cluster as successor, nothing was lost either.
+        # Keep the old lineage if nothing was lost: `is_complete`, or the old cluster's last entry names this successor.
         lineage = (
             epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
         )

@@ -70,12 +70,13 @@ class RelayTable:
         if not (value := self._ledger.settings.get(key)):
             return None
         record = _decoded(value)
-        # `abs` also ends the lease if the clocks were set back, so that a lease cannot outlast its relay.
+        # A relay's lease ends after LEASE_S, or after a failover from a cluster with a synchronous backup. `abs` also
+        # ends it if the clocks were set back, so that a lease cannot outlast its relay.
         is_over = abs(self.now() - record.time) > LEASE_S * 1e9 or self._is_from_lost_cluster(record)
         return replace(record, is_held=False) if is_over else record
 
     def _is_from_lost_cluster(self, record: RelayRecord) -> bool:
-        """Return whether a cluster with a synchronous backup gave this lease, and was then replaced in a failover.
+        """Return whether this relay lease is from a synchronously backed-up cluster that a failover has replaced.
 
         A relay stops with its cluster's lease, which the successor has waited for, so another relay may start at once.
         """
@@ -130,7 +131,7 @@ class RelayOperations:
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
     def report(self, call: Call, request: RelayReport) -> None:
-        # Accept a report even if the ledger has lost data since the relay connected: it must tell its receivers.
+        # Unlike a payment, a report is accepted after a data loss, since the relay must announce the loss to receivers.
         self._group_commit.check_writable()
         owner = call.caller.recorded_name
         key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))

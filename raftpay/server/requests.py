@@ -145,7 +145,7 @@ _TEXT_LENGTHS: Final = {
 
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
-# A transfer with one of these flags needs a newer command version or a special right, so these flags are checked.
+# Transfers are scanned for these flags, because each needs a newer command version or a special right.
 _CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
 # The features that need a newer command version, newest first: (flag bit, name for error messages, that version).
 _FEATURES: Final = (
@@ -164,24 +164,20 @@ Buffer = bytes | memoryview
 
 
 class _StrictAccount(Account, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """An Account that rejects unknown fields, for decoding what clients send.
+    """An Account that rejects unknown fields, for decoding what clients send. The next three classes do the same.
 
     If an unknown field got into the log, today's nodes would ignore it. A later release that knows the field would then
     compute different results from that log than the clients were given.
     """
 
 
-class _StrictTransfer(Transfer, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A Transfer that rejects unknown fields, so that none get into the log."""
+class _StrictTransfer(Transfer, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True): ...
 
 
-class _StrictCondition(Condition, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A Condition that rejects unknown fields, so that none get into the log."""
+class _StrictCondition(Condition, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True): ...
 
 
 class _StrictTransaction(Transaction, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A Transaction that rejects unknown fields, so that none get into the log."""
-
     legs: list[_StrictTransfer] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # never mutated
     conditions: list[_StrictCondition] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # never mutated
 
@@ -225,11 +221,10 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_plain: bool = False
     # True if the request is accepted even while disks are full, using their reserved space.
     is_urgent: bool = False
-    # True if one of the transfers has the flag FORCED.
     is_forced: bool = False
     # True if one of the events has a value date or is imported.
     is_dated: bool = False
-    # True if the sender repeats these transfers or transactions after a loss, so a refusal must not use up an id.
+    # True if the client is resending payments that a restore lost. A refusal then leaves their ids unused.
     is_repeat: bool = False
 
     @property
@@ -249,7 +244,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
-    """Check a batch of accounts, a msgpack array. Raises ProtocolError naming the event and the field."""
+    """Decode and validate a msgpack array of accounts. Raises ProtocolError naming the event and the field."""
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
@@ -261,7 +256,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
-    """Check a batch of transfers, a msgpack array. Raises ProtocolError naming the event and the field."""
+    """Decode and validate a msgpack array of transfers. Raises ProtocolError naming the event and the field."""
     count, flags, _ = scan_transfers(events)
     if count:
         encoded = b"\x92\x02" + events
@@ -281,7 +276,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:
-    """Check a batch of transactions, a msgpack array. Raises ProtocolError naming the event and the field."""
+    """Decode and validate a msgpack array of transactions. Raises ProtocolError naming the event and the field."""
     try:
         weight, flags = scan_transactions(events)
         if not weight:
@@ -373,7 +368,7 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
 
 def as_repeat(request: CheckedRequest) -> CheckedRequest:
-    """Return a copy of a batch of transfers or transactions that goes into the log as a repeat."""
+    """Return a copy of the batch, marked as resent after a data loss, so that a refusal does not use up an id."""
     return msgspec.structs.replace(request, is_repeat=True, version=LOSSES_VERSION, feature="a repeat")
 
 

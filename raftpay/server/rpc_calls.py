@@ -26,8 +26,6 @@ BeginRequest = Callable[[Call, Operation[Any, Any], Callable[[], Any]], None]
 
 
 class RpcConnection(CallerConnection, Protocol):
-    """A client connection that can send encoded responses."""
-
     def send(self, response: bytes) -> None:
         """Send the one response to a request from this connection. Do nothing if the client has disconnected."""
         ...
@@ -114,12 +112,12 @@ def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
 def _begin_repeat(
     begin: BeginRequest, call: Call, operation: Operation[Any, Any], read: Callable[[], CheckedRequest]
 ) -> None:
-    """Start a repeat as the ordinary operation, so that it needs exactly the same rights."""
+    """Start a batch that is resent after a data loss. It runs as the ordinary operation, so needs the same rights."""
     begin(call, operation, lambda: as_repeat(read()))
 
 
 def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
-    """Decode the parameters. Raises ProtocolError naming the invalid one."""
+    """Decode a request's parameters. Raises ProtocolError naming the invalid one."""
     try:
         return operation.request_decoder.decode(params)
     except (ValueError, RecursionError) as error:  # msgspec's errors and UnicodeError are ValueErrors.
@@ -147,7 +145,7 @@ def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedReque
 
 
 def _check_events(events: memoryview, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
-    """Check an array of events. Our client wraps the array in a msgpack binary value; others may send it directly."""
+    """Validate msgpack events with `check`. Our client wraps their array in a binary value; others need not."""
     try:
         events = _bin_decoder.decode(events) if events[0] in _BIN else events
         count = array_length(events)

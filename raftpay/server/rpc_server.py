@@ -74,7 +74,6 @@ class _Connection(asyncio.Protocol):
         self._unread = b""
         # The requests that are decoded, and wait because the client has too many requests in flight.
         self._backlog: deque[RpcMessage] = deque()
-        # The number of requests that have been started but not answered.
         self.in_flight = 0
         self.sent_several = False
         # True while a request is being started. Its response is then buffered, as more requests may follow it.
@@ -303,7 +302,6 @@ class _Connection(asyncio.Protocol):
         self.close()
 
     def close(self) -> None:
-        """Write the pending responses and close the connection."""
         self._is_closing = True
         self._transport.write(b"".join(self._responses))
         self._drop_responses()
@@ -374,11 +372,9 @@ class RpcServer:
                 connection.hang_up(BAD_TOKEN, reason)
 
     def connect(self) -> _Connection:
-        """Create the asyncio protocol object for a client that has just connected."""
         return _Connection(self)
 
     def stop_listening(self) -> None:
-        """Stop accepting new connections."""
         if self._check_timer is not None:
             self._check_timer.cancel()
         if self._listener is not None:

@@ -58,7 +58,7 @@ class SampleFile:
         self.found = [slots[number] for number in sorted(slots)]
 
     def try_write(self, sample: Sample) -> bool:
-        """Write the sample over the oldest slot, and return whether that succeeded."""
+        """Overwrite the file's oldest measurement with `sample`, and return whether that succeeded."""
         body = msgspec.msgpack.encode(sample)
         if _HEADER.size + len(body) > SLOT_BYTES:
             body = msgspec.msgpack.encode(msgspec.structs.replace(sample, declined={}, peers={}))
@@ -159,7 +159,7 @@ class Sampler:
         sample = self._take(self._service.reporter.status())
         self._samples.append(sample)
         with suppress(queue.Full):
-            # Time an extra fsync only if the disk is idle. Idle allows two fsyncs, as the last extra one counts too.
+            # If the disk is idle, time an extra fsync. Idle means at most two fsyncs, as the last extra one counts.
             self._unwritten.put_nowait((sample, sample.fsyncs <= 2))
         for callback in self.on_sample:
             callback(sample)

@@ -68,15 +68,13 @@ REQUEST_BYTES_MAX: Final = MIB
 
 
 class OperationHandler(NamedTuple):
-    """Describes how the service carries out one operation."""
-
     handle: Callable[["Service", Call, Any], None]  # The request is Any because its type varies by operation.
     # Returns the accounts in the request that a caller limited to an account prefix must own.
     uses: AccountsUsed
     # Computes the reply, if the operation is a query on the ledger.
     answer: QueryFunction | None = None
-    # If True, a write is refused unless this node leads an open ledger, and no data was lost since the ledger version
-    # that the client knows. Operations that must work on a closed ledger set this to False.
+    # If True, a write needs this node to lead an open ledger, and is refused if a restore has lost data since the
+    # client last saw the ledger. Operations that must work on a closed ledger set this to False.
     is_guarded: bool = True
     # True if the request can exceed REQUEST_BYTES_MAX. Batches and lookups are exempt from that limit anyway.
     is_long: bool = False
@@ -227,7 +225,7 @@ class Service:
         if not caller.operations:
             call.refuse(BAD_TOKEN, self.tokens.lost_access(call.caller))
             return
-        # Refuse if the caller's rights have changed since they were checked on arrival, as on a lagging follower.
+        # Refuse if the caller's rights changed while the query waited, for example because this follower caught up.
         if caller != admitted:
             call.refuse(UNAVAILABLE, f"the rights of {caller.name} changed while the query waited; ask again")
             return
@@ -299,7 +297,7 @@ def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.Stat
 
 
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
-    """Return the handler for a query. `rows` returns the most rows that a given request holds in memory."""
+    """Return the handler for a query. `rows(request)` gives the most result rows that the query keeps in memory."""
 
     def handle(service: Service, call: Call, request: Request) -> None:
         service._submit_query(answer, call, request, is_heavy=rows is None or rows(request) > LIGHT_ROWS_MAX)

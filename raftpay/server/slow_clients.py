@@ -12,7 +12,6 @@ from raftpay.config import LimitsConfig
 from raftpay.server.callers import Caller
 from raftpay.server.calls import OVERLOADED, PROTOCOL
 
-# The server checks this often for clients that have stalled for too long.
 CHECK_INTERVAL_S: Final = 1.0
 # A caller can always keep this many connections with unread replies until they time out, even if memory is short.
 _SLOW_READERS: Final = 2
@@ -90,7 +89,6 @@ class SlowClientGuard:
         self._unread.pop(client, None)
 
     def forget(self, client: WatchedConnection) -> None:
-        """Stop tracking a connection that has closed."""
         self._incomplete_bytes -= self._incomplete.pop(client, (0.0, 0))[1]
         self._unread.pop(client, None)
 

@@ -126,7 +126,7 @@ class StatusReporter:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.cross_checks.clocks.offsets_ns()
         leader, tls = raft.leader, raft.options.tls
         machine, state = self._machine, self._lifecycle.state
-        # A leader that only the synchronous backup keeps from becoming ready speaks for its cluster, and says why.
+        # Report a leader as ready if it only waits for the synchronous backup, so that its reason for refusing is seen.
         is_held = raft.role == "leader" and raft.gate.is_holding and (bool(refusal) or state is LedgerState.CLOSED)
         return NodeStatus(
             name=self._name,
@@ -139,7 +139,7 @@ class StatusReporter:
             leader=leader,
             leader_address=None if leader is None else self.client_address(leader),
             term=raft.term,
-            # Readers of a node's disk go as far as this, so it must not include an entry that is held back.
+            # Tools read a node's journal up to this index, so leave out entries still waiting for a synchronous backup.
             commit_index=raft.applied_index if machine.synchronous_term else raft.commit_index,
             applied_index=raft.applied_index,
             last_index=raft.last_index,

@@ -27,12 +27,12 @@ from raftpay.storage.background import pause
 logger = logging.getLogger("raftpay.node")
 
 _RETRY_S: Final = 0.2
-# A new leader tries the target for this many seconds before it asks another node to lead.
+# A new leader tries to reach the backup target for this many seconds before it asks another node to lead.
 _LEADS_S_MIN: Final = 4
 
 
 class SynchronousBackupOperations:
-    """Keeps the mode as it is wanted, and implements `end_synchronous_backup` and `wait_for_backup`."""
+    """Switches the synchronous backup on when it is wanted; handles `end_synchronous_backup` and `wait_for_backup`."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class SynchronousBackupOperations:
         self._fence, self._tail = protection.fence, protection.tail
         self._beginning: asyncio.Task[None] | None = None
         self._led_s = 0
-        # The calls that wait for the next round of `_answer_waiting`, and the task that runs those rounds.
+        # The `wait_for_backup` calls that `_answer_waiting` will handle next, and the task that runs it.
         self._waiting: list[Call] = []
         self._answering: asyncio.Task[None] | None = None
         self._raft.health.on_second.append(self._on_second)

@@ -30,7 +30,7 @@ logger = logging.getLogger("raftpay.node")
 
 USES_NAME: Final = "token-uses"
 _SAVED_AGE_NS_MAX: Final = 3600 * 10**9
-# An expired token stops being reported after this long, because evidently nobody needs it.
+# Warnings about an expired token end after this long, because evidently nobody needs the token.
 _EXPIRED_S_MAX: Final = 86_400
 
 
@@ -45,7 +45,7 @@ class TokenTracker:
         self._now_ns = now_ns
         # For each name in the access list, the ledger time at which this node last accepted a call from it.
         self._used = _read_uses(replica.disk)
-        # These are the times that were last given to the background worker to save.
+        # The times of last use as they were most recently handed to the worker that saves them.
         self._saved = dict(self._used)
         self._is_saving = self._is_save_due = False
 
@@ -121,7 +121,7 @@ def expiring_tokens(ledger: Ledger, now_ns: int) -> list[ExpiringClient]:
 
 
 def _read_uses(disk: Disk) -> dict[str, int]:
-    """Return the saved times of use. A damaged file is ignored, because it must not keep a node from starting."""
+    """Read when each token was last used. A damaged file is ignored, because it must not keep a node from starting."""
     try:
         return msgspec.json.decode(read_whole(disk, USES_NAME), type=dict[str, int]) if disk.exists(USES_NAME) else {}
     except (StorageError, ValueError) as error:

@@ -119,7 +119,6 @@ class WriteQueue:
 
     @property
     def has_due(self) -> bool:
-        """Return whether at least one queued request is not held back by the throttle."""
         return len(self._writes) > len(self.held)
 
     @property
@@ -155,7 +154,8 @@ class WriteQueue:
         for write in sorted(self._writes, key=_turn_of):
             request, connection = write.request, write.call.connection
             fits = request.weight <= events and request.size_bytes <= size_bytes
-            # A batch's first request goes even if it exceeds the event limit. No single request exceeds the byte limit.
+            # A request goes if it fits, and with `only_small` if it is small too. Otherwise the batch's first request
+            # goes even above the event limit; no single request exceeds the byte limit.
             may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
             if connection not in connections or not may_go or write in self.held:
                 connections.discard(connection)
@@ -170,7 +170,7 @@ class WriteQueue:
         return batch
 
     def take_due(self, now_s: float) -> list[QueuedWrite]:
-        """Remove and return the requests that have waited too long."""
+        """Remove and return the requests whose deadline has passed."""
         due = [write for write in self._writes if write.deadline <= now_s]
         if due:
             self._writes = deque(write for write in self._writes if write.deadline > now_s)

@@ -126,7 +126,7 @@ def _joined(receipts: Sequence[bytes]) -> Raw:
     return Raw(b"".join((b"\xdc", len(receipts).to_bytes(2, "big"), *receipts)))
 
 
-# A reply includes records only if the request is within both limits, and the records are within SIZE_BYTES_MAX.
+# A write's reply includes the affected records only within these limits on the request, and within SIZE_BYTES_MAX.
 ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 

@@ -258,8 +258,6 @@ def _minute(time_ns: int | None) -> str:
 
 
 class AuditRow(msgspec.Struct, frozen=True):
-    """One event of the audit log, as `raftpay audit` prints it."""
-
     # When the event happened, in nanoseconds of ledger time.
     timestamp: int
     by: str

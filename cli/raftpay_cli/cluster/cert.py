@@ -188,7 +188,7 @@ def _refresh_hosts(settings: CliSettings) -> None:
     config, folder = settings.cluster(), _tls(settings).folder
     hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
     changed = [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]
-    # `raftpay init` puts the file `options` into these folders, which tells them from others of the same name.
+    # Find the gateway and relay folders that `raftpay init` made. Each has a file named `options`.
     for copies in sorted(path.parent for path in config.path.parent.glob("*/*/options")):
         if (copies.name == "relay" and certificates.refresh_relay(folder, copies)) or (
             copies.name == "gateway" and certificates.refresh_gateway(folder, copies, copies.parent.name)

@@ -90,7 +90,7 @@ def _advised(settings: CliSettings, diagnosis: Diagnosis) -> Diagnosis:
 
 
 def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], Diagnosis]]:
-    """Examine the cluster immediately and then once a second, yielding the observed nodes and the diagnosis."""
+    """Yield the observed nodes and their diagnosis, at once and then every second."""
     addresses, cluster_id, certificate = settings.named_addresses(), settings.cluster_id(), settings.certificate()
     timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
     nodes: list[ObservedNode] = []

@@ -33,8 +33,6 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 @dataclass(frozen=True, slots=True)
 class InitOptions:
-    """The options of `raftpay init`, which its help explains."""
-
     cluster_id: str | None
     standby_of: Path | None
     identity: Path | None

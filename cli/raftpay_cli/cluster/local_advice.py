@@ -14,14 +14,14 @@ _REBUILD: Final = re.compile(r"`raftpay node rebuild(?: --name ([^`]+))?`")
 
 
 def with_local_advice(settings: CliSettings, findings: Sequence[Finding]) -> list[Finding]:
-    """Return the findings. In a local cluster, each one that mentions a rebuild also names the `local` commands."""
+    """Return the health findings. For a local cluster, add the `raftpay local` commands to any advice to rebuild."""
     if settings.given_addresses or not (settings.config_path().parent / SOCKET_NAME).is_socket():
         return [*findings]
     return [_with_wipe(finding) for finding in findings]
 
 
 def _with_wipe(finding: Finding) -> Finding:
-    # The evidence can quote a node's own advice, and a node does not know how it was started.
+    # Search the evidence too, because it can quote a node's own advice, which never knows about `raftpay up`.
     if (found := _REBUILD.search(f"{finding.advice} {finding.evidence}")) is None:
         return finding
     name = found[1] or "NAME"

@@ -21,7 +21,7 @@ from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, say, styled_word, table
 from raftpay_cli.settings import CliSettings
 
-# `member replace` imports this module only when it runs, because no other command needs the server's packages.
+# Import this only for type checking, because only `member replace` needs the server's packages at run time.
 if TYPE_CHECKING:
     from raftpay.admin.cluster_files import NewHost, ReplacementNode
 

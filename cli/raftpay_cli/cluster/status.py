@@ -60,8 +60,7 @@ def status(settings: CliSettings, watch: bool) -> int:
 
 
 def _findings(settings: CliSettings, nodes: list[ObservedNode]) -> list[Finding]:
-    """Diagnose the nodes without a grace period, so a node that is down is reported however briefly it has been
-    down."""
+    """Diagnose the nodes without a grace period, so that even a node that has just gone down is reported."""
     return with_local_advice(settings, diagnose_cluster(nodes, time.time(), grace_s=0).findings)
 
 
@@ -158,7 +157,7 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
         )
         yield Text(message, style="dim")
     holders = sorted({name for node in view.nodes if node.status for name in node.status.upgrade_held_by})
-    # Mention a held upgrade here only if it is no finding, as happens when the leader still runs the old release.
+    # Mention a held upgrade, unless the leader reports it as a health finding. A leader on the old release does not.
     if holders and not (view.leader and view.leader.upgrade_held_by):
         yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
     if view.leader and view.leader.is_synchronous and view.leader.epoch.is_open:

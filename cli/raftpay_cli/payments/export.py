@@ -103,7 +103,7 @@ def export(
     if done.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
     if until is not None and is_short:
-        # The history ends before --until. If a leader confirmed that end, nothing is missing, so do not warn.
+        # The history ends before --until. That is a mere note if a leader confirmed the end, and otherwise a warning.
         (notes if is_current else warnings).append(
             f"The history here ends at {format_time(done.until_ns)}, before --until."
         )

@@ -27,7 +27,6 @@ SEARCH_HELP: Final = "Only those with this pair. Repeatable."
 
 
 def repeat_option(function: _Function) -> _Function:
-    """Add the flag --repeat, which the command receives as `is_repeat`."""
     help_text = "You are sending this again while a loss is open: a refusal does not spend its id."
     return click.option("--repeat", "is_repeat", is_flag=True, help=help_text)(function)
 

@@ -75,7 +75,7 @@ SHOWN_REJECTIONS_MAX: Final = 10
 
 
 def early_stop_message(options: PayOptions, summary: Summary) -> str:
-    """Explain why a run stopped early, which lines are known to be in the ledger, and how to resume."""
+    """Explain why `raftpay pay` stopped early, which lines are known to be in the ledger, and how to resume."""
     if summary.ending == "stopped":
         why = "Stopped before the end of the file."
     elif summary.ending == "refused":
@@ -135,7 +135,6 @@ def _totals(options: PayOptions, totals: dict[str, CurrencyTotal]) -> dict[str, 
 
 
 def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
-    """Yield the tables and sentences that summarize a finished payment run."""
     is_payments = options.noun is Noun.PAYMENTS
     done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
     yield from _format_notes(summary)
@@ -169,7 +168,7 @@ def _since(summary: Summary) -> str:
 
 
 def _repeat_advice(summary: Summary) -> str:
-    """Tell the user how to pay identical lines again on purpose. The text also says when that is appropriate."""
+    """Return advice on when and how to pay a file's lines again on purpose, although they were paid before."""
     how = "give them new ids" if summary.has_ids else "--run NAME pays all of them, under a name that says which"
     if summary.is_message:
         how = "send them with a new MsgId and new ids"
@@ -177,7 +176,6 @@ def _repeat_advice(summary: Summary) -> str:
 
 
 def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
-    """Yield the tables and sentences that summarize `pay --check`."""
     yield from _format_notes(summary)
     if summary.first_events:
         rows = [{"line": str(line), **_cells(options, event)} for line, event in summary.first_events]

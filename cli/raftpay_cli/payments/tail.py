@@ -127,7 +127,7 @@ def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
 
 def _rewound(loss: Loss, *, is_json: bool) -> str:
     if is_json:
-        # As in `raftpay relay`, the cursor is that of the last surviving event, with the new prefix after the restore.
+        # Give the loss a cursor as `raftpay relay` does: the last surviving event's, with the restored ledger's prefix.
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
         event = Change(loss.sequence, cursor, _REWOUND, loss.time)
         return json_text(_change_json(event) | {"rewind_to": loss.rewind_to})

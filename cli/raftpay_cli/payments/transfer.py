@@ -150,7 +150,7 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
             unit = _unit(client, args, target)
             # Fetch and cache the decimals now, so that guard_given_id handles a failure to reach the cluster.
             decimals(unit)
-            # To post or void a hold, fetch its debit account. A token that is limited to some accounts must name it.
+            # A post or void names the hold's debit account, because tokens limited to some accounts require that.
             is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
             hold = client.lookup_transfers([target])[0] if is_of_hold else None
         if args.amount is not None and not unit:

@@ -221,7 +221,7 @@ def search(
 
 
 def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
-    """Replace each hold in the search results by its current state, or an adjusted hold would look voided."""
+    """Replace each hold in the search results by its current state, so that an adjusted hold does not look voided."""
     holds = filter(None, client.lookup_transfers([*{one.hold_id for one in records if one.pending_status}]))
     whole = {hold.id: hold for hold in holds}
     found = {one.id: one for one in (whole.get(row.hold_id, row) if row.pending_status else row for row in records)}

@@ -250,7 +250,7 @@ class _ReconcileArgs:
 
 
 def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) -> Iterator[str]:
-    """Explain that `count` refused ids were lost, and that only --apply can restore them, not a payment file."""
+    """Explain that the new ledger has forgotten `count` refused ids, which only --apply can mark as refused again."""
     if count:
         yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
         named = [("--identity", args.identity), ("--founding", args.founding), ("--to-index", args.to_index)]

@@ -44,7 +44,7 @@ class ApplyMode(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """Says what a comparison covers: its loss, and warnings about what could not be compared."""
+    """The data loss that a reconcile examines, and warnings about what could not be compared."""
 
     compared: ComparedLoss
     gaps: Sequence[str]
@@ -59,7 +59,6 @@ def apply(
     *,
     scope: Scope,
 ) -> int:
-    """Plan and replay the lost events, and return the exit code."""
     with tempfile.TemporaryFile() as kept:
         return _apply(settings, old, client, choices, mode, scope=scope, kept=kept)
 
@@ -141,14 +140,14 @@ def _apply(
 def _record(
     client: Client, compared: ComparedLoss, skipped: Collection[str], mode: ApplyMode, *, is_reconciled: bool
 ) -> tuple[str | None, list[str]]:
-    """Update the record of the loss. Return its state, or None if it has no record, and what to tell the operator."""
+    """Update the ledger's record of the data loss. Return its state (None if unrecorded) and notes for the operator."""
     if (loss := compared.loss) is None:
         return None, ["--remember had no effect, because the ledger has no record of this loss."] * mode.remembers
     try:
         if not mode.dry_run and compared.record(client, skipped, remembers=mode.remembers, is_reconciled=is_reconciled):
             return "reconciled", ["The loss is closed as reconciled."]
     except ClientError as error:
-        # The comparison stands, so this must not change the exit code. A reader may run --apply if nothing is missing.
+        # Only warn, since the comparison is still valid. A read-only caller may run --apply when nothing is missing.
         return loss.state, [f"The record of the loss may lack this run{', and its --skip' * mode.remembers}: {error}"]
     lines = []
     if loss.is_open and (postponed := compared.postponed(skipped, remembers=mode.remembers)):

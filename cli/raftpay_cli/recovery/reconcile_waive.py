@@ -1,4 +1,4 @@
-"""Implements `raftpay reconcile --waive`, which closes a loss whose payments cannot all be compared."""
+"""Implements `raftpay reconcile --waive`, which gives up on a data loss that cannot be fully reconciled."""
 
 from raftpay.errors import ConfigError, Rejected
 from raftpay_cli.exits import ExitCode

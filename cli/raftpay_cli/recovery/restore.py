@@ -155,7 +155,7 @@ def restore(
 
 
 def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named: bool) -> None:
-    """Disarm any standby, which would otherwise promote itself while all nodes are stopped for the restore."""
+    """Disarm any standby, so that it does not promote itself while all nodes are stopped for the restore."""
     disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, bootstrap_id=history.bootstrap_id)
     disarm(url, override="" if is_named else f"--founding {history.bootstrap_id:x}")
     # `url` may be a copy of the backup, so also disarm in the configured target, if this machine can reach it.

@@ -207,8 +207,7 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
         before.epoch.is_open
         and before.epoch.number > 1
         and not before.epoch.is_copy
-        # A former standby either has a [standby] section or, if it was made by `standby rejoin`, still has the lineage
-        # id of the cluster that it replaced.
+        # Recognize a former standby by its [standby] section or, after `standby rejoin`, by an inherited lineage id.
         and (before.epoch.lineage != before.founding_id or settings.cluster().standby is not None)
     ):
         say("This cluster has taken over already; nothing was changed.")

@@ -34,7 +34,7 @@ from raftpay_cli.settings import CliSettings
 _BUSY_SHARE: Final = 0.9
 # If a run reaches less than this share of the requested rate, the cluster could not keep up.
 _KEPT_SHARE: Final = 0.98
-# A cluster that is merely overloaded still answers something within this time.
+# A longer silence counts as an outage, because a cluster that is merely overloaded still answers some calls.
 _OUTAGE_S: Final = 1.0
 
 
@@ -81,7 +81,7 @@ def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], f
 
 
 def _longest_silence_s(run: LoadResult) -> float:
-    """Return the longest time in which no call was answered, although one was due."""
+    """Return the longest time during the benchmark in which calls were waiting and none was answered."""
     longest = current = 0
     for part in run.slices:
         current = 0 if part.done else current + 1

@@ -117,7 +117,8 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
     from raftpay_cli.testing.demo import interrupted_by_signals  # noqa: PLC0415
 
     directory = settings.directory(data)
-    send(directory, ControlRequest("list"))  # This fails unless `raftpay up` runs there, so no other cluster is paid.
+    # This request fails unless `raftpay up` runs in the directory, so test payments never reach another cluster.
+    send(directory, ControlRequest("list"))
     config = load_config(directory / CONFIG_NAME)
     options = LocalLoadOptions(directory, config, rate, seconds or math.inf, settings.deadline_s)
     scope = f"{rate:,} payments a second to a local cluster, with faults by hand"

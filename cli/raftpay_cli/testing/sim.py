@@ -20,7 +20,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
 from raftpay_cli.settings import CliSettings
 
-# The summary names the pairs of fault and node role that no run exercised, unless there are more than this many.
+# The summary lists untested pairs of fault and node role, such as "kill leader", only up to this many.
 UNMET_NAMED_MAX = 12
 
 

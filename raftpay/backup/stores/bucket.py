@@ -50,7 +50,7 @@ _NEEDS: Final = {
 
 
 class S3ReplyError(StorageError):
-    """Reports that a request to S3 failed."""
+    """A request to S3 has failed."""
 
     def __init__(self, status: int, code: str = "", message: str = "") -> None:
         super().__init__(message or f"{status} {code}".strip())
@@ -143,8 +143,7 @@ class BucketStore:
                 is_empty &= not page
                 for whole, size in page.items():
                     name = whole[len(folder) + 1 :]
-                    # Skip hidden files as `FolderStore` does, because a backup folder may have been copied into this
-                    # bucket.
+                    # Skip hidden files, which come along if a backup folder is copied into the bucket.
                     if name > after and "/." not in f"/{name}":
                         found[name] = size
                 if limit is not None and len(found) >= limit:

@@ -79,8 +79,7 @@ class S3Requests:
         try:
             _send(lambda: obstore.put(client, name, data, mode="create"))
         except S3ReplyError as error:
-            # obstore does not retry a write that timed out. Retrying is safe here, because the write never replaces an
-            # object.
+            # Retry a small write that timed out, which obstore does not do. It is safe, as no object is replaced.
             if is_large or _TIMED_OUT not in str(error):
                 raise
             _send(lambda: obstore.put(client, name, data, mode="create"))

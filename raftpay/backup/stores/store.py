@@ -304,8 +304,7 @@ def _keys(top: str, below: str) -> Iterator[str]:
     """Yield the files and subfolders in one folder. A subfolder's path ends with "/", so it sorts like its files."""
     with os.scandir(top + below) as entries:
         for entry in entries:
-            # Skip hidden names, which file managers, editors and NFS create, and unprintable names, which may not be
-            # UTF-8.
+            # Skip hidden names (from file managers, editors and NFS) and unprintable names, which may not be UTF-8.
             if entry.name.startswith(".") or not entry.name.isprintable():
                 continue
             if entry.is_symlink():
@@ -344,8 +343,8 @@ def check_put_new(store: ObjectStore) -> None:
     if created:
         created += store.put_new(_PROBE, b"probe")
     if created > 1:
-        # This store may overwrite only under concurrent writes. Remove the test object, because the next check uses
-        # concurrent writers only if that object is missing.
+        # The store may overwrite only when writers race. Remove the test object, because the next check races its
+        # writers only if that object is missing.
         if created <= writers:
             with suppress(StorageError):
                 store.remove(_PROBE)

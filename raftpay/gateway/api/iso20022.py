@@ -22,7 +22,7 @@ async def post_message(call: ApiCall, body: bytes) -> bytes:
     `raftpay pay`.
     """
     if call.is_repeat:
-        # A message's report is final only because the ids of its refused payments are spent.
+        # A resend would leave refused ids usable, but a message's status report is final only if they are used up.
         raise problem("malformed", f"{REPEAT} does not apply to messages: send it again without", field=REPEAT)
     answer = await pay_message(body, call.client)
     call.status = _STATUSES[answer.state]
