@@ -12,6 +12,7 @@ from raftpay.client import Client
 from raftpay.errors import Rejected
 from raftpay.protocol.recovery import LossInfo
 from raftpay.protocol.requests import SKIPPED_PER_REQUEST_MAX
+from raftpay.reconcile.old_ledger import Ancestry
 
 
 def try_losses(client: Client) -> list[LossInfo] | None:
@@ -30,19 +31,21 @@ class ComparedLoss:
 
     # The loss suffered by the cluster whose data --old names, or None if the ledger has recorded none.
     loss: LossInfo | None
-    # True if the data named by --old has every write that the old cluster can have acknowledged.
+    # True if the data named by --old has every write that can have been lost.
     is_complete: bool
-    # The earlier losses that are still open. While there are any, the command cannot report success.
-    open_before: Sequence[LossInfo]
+    # The open losses that this data cannot cover: the earlier ones, and this one if it includes a successor's payments.
+    # While there are any, the command cannot report success.
+    open_elsewhere: Sequence[LossInfo]
 
     @classmethod
-    def of(cls, old: RebuiltLedger, losses: Sequence[LossInfo]) -> "ComparedLoss":
+    def of(cls, old: RebuiltLedger, new: Ancestry) -> "ComparedLoss":
+        losses, is_bypassed = new.losses or [], new.bypassed_successor(old) != 0
         place = next((at for at, one in enumerate(losses) if one.bootstrap_id == old.bootstrap_id), len(losses))
         loss = losses[place] if place < len(losses) else None
         # A ledger that was closed for its successor acknowledged nothing after its closing entry.
         is_whole = (old.is_of_majority or old.replica.machine.epoch.successor != 0) and not old.unapplied
-        is_complete = is_whole and loss is not None and old.replica.ledger.time >= loss.time
-        return cls(loss, is_complete, [one for one in losses[:place] if one.is_open])
+        is_complete = is_whole and not is_bypassed and loss is not None and old.replica.ledger.time >= loss.time
+        return cls(loss, is_complete, [one for one in losses[: place + 1 if is_bypassed else place] if one.is_open])
 
     def postponed(self, skipped: Collection[str], *, remembers: bool) -> set[str]:
         """Return the --skip names that will not be remembered, so that a later reconcile would replay them."""

@@ -41,6 +41,14 @@ class Ancestry:
             predecessors.get(self.epoch.lineage, self.epoch.origin_id) if self.epoch.is_open else self.epoch.origin_id
         )
 
+    def bypassed_successor(self, old: RebuiltLedger) -> int:
+        """Return the id of the cluster that took over from `old` if the new ledger does not descend from it, or 0.
+
+        That happens after `raftpay open --replace`. The new ledger then lacks that cluster's payments, and `old` too.
+        """
+        successor = old.replica.machine.epoch.successor
+        return 0 if successor in (self.bootstrap_id, *self.ancestors) else successor
+
 
 @contextmanager
 def old_ledger_in(
@@ -123,6 +131,15 @@ def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator
         yield f"The old cluster may have acknowledged requests that never reached {source}."
     if old.unapplied:
         yield "The requests after --to-index were not compared."
+    still_open = {loss.bootstrap_id for loss in new.losses or () if loss.is_open}
+    if successor := new.bypassed_successor(old):
+        closing = f" Then close the loss with `raftpay reconcile --waive {old.bootstrap_id:x} --reason TEXT`."
+        yield (
+            f"The cluster with bootstrap id {successor:x} took over from this one, and its payments were not compared. "
+            "Reconcile with its data too, unless you have already. If none is left, let the senders repeat them."
+            + closing
+            * (old.bootstrap_id in still_open)
+        )
     others = [after.origin_id for before, after in pairwise(epoch.line) if after.lineage != before.lineage]
     if new.losses is not None:
         closed = {loss.bootstrap_id for loss in new.losses if loss.is_closed}
@@ -134,7 +151,6 @@ def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator
             # Warn about every cluster in between, because these nodes do not report which switchovers were lossless.
             others += new.ancestors[new.ancestors.index(old.bootstrap_id) : new.ancestors.index(new.lost_id)]
         others.append(new.lost_id)
-    still_open = {loss.bootstrap_id for loss in new.losses or () if loss.is_open}
     for other in (other for other in dict.fromkeys(others) if other not in (0, old.bootstrap_id)):
         yield (
             f"The loss of the cluster with bootstrap id {other:x} is still open. Reconcile with its data too, or "

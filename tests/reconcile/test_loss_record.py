@@ -175,3 +175,40 @@ def test_senders_repeat_in_any_order_until_the_loss_is_waived(run_cluster, tmp_p
                 client.create_transfer(LOST[2])
 
     after_disasters(run_cluster, tmp_path, monkeypatch, check, LOST)
+
+
+def test_a_ledger_that_was_closed_for_a_lost_successor_gives_no_all_clear(run_cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftpay.failover.takeover._SILENCE_S", 0.0)
+    (target := tmp_path / "target").mkdir()
+    settings = f"{STEADY}{backup_to(target)}"
+
+    def check(first, second, live, second_id):
+        opened = live.run("open", "--yes", f"--replace={second_id:x}")
+        assert opened.exit_code == 0, opened.output
+        code, done = live.apply(first.old)
+        assert (code, done["is_good"], done["loss_state"]) == (1, False, "open")
+        assert f"bootstrap id {second_id:x}" in done["unchecked"][0]
+        assert live.run("reconcile", *first.old).exit_code == 1
+
+        assert "other" in live.apply(second.old)[1]["brought_back"]
+        waive = f"--waive={live.losses()[0].bootstrap_id:x}"
+        assert waive.replace("=", " ") in done["unchecked"][0]
+        assert live.run("reconcile", waive, "--reason=both are reconciled", "--yes").exit_code == 0
+        assert live.apply(first.old)[0] == 0
+
+    async def scenario():
+        async with run_cluster(settings) as first:
+            await (await first.client(await first.leader())).create_accounts("a", "b")
+            second, first_id = await lose(first, tmp_path / "second", [Transfer("early", "a", "b", 1)])
+            third = restored(target, tmp_path / "third", settings, first_id)
+            async with running(second):
+                second_id = (await second.leader()).raft.bootstrap_id
+                opened = await asyncio.to_thread(Site(second).run, "open", "--yes", f"--replace={first_id:x}")
+                assert opened.exit_code == 0, opened.output
+                await until(lambda: all(node.replica.machine.epoch.successor for node in first.nodes.values()))
+                await asyncio.to_thread(Site(second).pay, LOST[2:])
+        async with running(third):
+            await third.leader()
+            await asyncio.to_thread(check, Site(first), Site(second), Site(third), second_id)
+
+    run_scenario(scenario)

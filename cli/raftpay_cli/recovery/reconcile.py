@@ -156,7 +156,7 @@ def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
         is_backup = "://" in args.olds[0]
         suspicion = _suspicion(now, read, is_backup=is_backup)
         gaps = [*unchecked(read, now.ancestry, is_backup=is_backup)]
-        compared = ComparedLoss.of(read, now.ancestry.losses or [])
+        compared = ComparedLoss.of(read, now.ancestry)
         undo = partial(
             _mistake_filter, now, args.mistakes, args.unaffected, is_suspect=bool(suspicion) and not args.no_mistake
         )
@@ -191,7 +191,7 @@ def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
             for refusal in lost_refusals(old, read.replica.archive, now.ledger):
                 found.missing_refusals.add(refusal.ids[0])
     refusals = [] if is_unnamed else [*_about_refusals(args, found.missing_refusals.count, _cluster_options(settings))]
-    code = ExitCode.OK if found.is_good and not compared.open_before else ExitCode.REFUSED
+    code = ExitCode.OK if found.is_good and not compared.open_elsewhere else ExitCode.REFUSED
     if files is not None:
         settings.mark_done("The ledgers were compared, and the files are written.", code)
     value = {**_summary_json(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}

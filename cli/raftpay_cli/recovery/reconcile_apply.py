@@ -112,7 +112,7 @@ def _apply(
             say(f"{_RETRY_ADVICE}.")
             raise
     is_reconciled = not (rest.count or rest.left)
-    code = ExitCode.OK if is_reconciled and not scope.compared.open_before else ExitCode.REFUSED
+    code = ExitCode.OK if is_reconciled and not scope.compared.open_elsewhere else ExitCode.REFUSED
     dropped = dropped_since(plan, rest, read_spooled_plan(kept))
     count = plan.count - rest.count - dropped.count
     unchanged = "Nothing was changed." if mode.dry_run or scope.compared.loss is None else "Nothing was brought back."
