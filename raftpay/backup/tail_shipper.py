@@ -82,7 +82,7 @@ class TailShipper:
         def mark() -> None:
             self._newest_state_index()
             self._target.open_to_write()
-            self._target.succession().mark_synchronous(term, self._target.place())
+            self._target.succession().mark_synchronous(term, self._target.config.target)
 
         await self._marking.run(mark)
 
@@ -200,7 +200,8 @@ class TailShipper:
         return self._may_release(session)
 
     def _may_release(self, session: _Session) -> bool:
-        return self._target.succession().may_release(session.mode_term, self._target.place())
+        record = self._target.succession()
+        return record.may_release(session.mode_term, record.leader_place(self._target.config.target))
 
     def _release(self, session: _Session, *, first: int, last: int) -> None:
         session.early[first] = last

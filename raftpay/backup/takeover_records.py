@@ -3,6 +3,7 @@
     end-CLUSTER-BOOTSTRAP_ID/heir                    the bootstrap id of the successor
     end-CLUSTER-BOOTSTRAP_ID/lease-N                 empty; the cluster's leaders have a lease of N seconds
     end-CLUSTER-BOOTSTRAP_ID/synchronous-TERM-PLACE  empty; the backup here became synchronous in that Raft term
+    end-CLUSTER-BOOTSTRAP_ID/anchor                  empty; it creates the folder, whose inode is a part of PLACE
     trust-CLUSTER-BOOTSTRAP_ID/NUMBER-FINGERPRINT    empty; the highest number names the CAs that the cluster trusts
 
 A cluster has at most one successor, because only one writer can create the object that names it. Leaders poll the
@@ -10,7 +11,8 @@ A cluster has at most one successor, because only one writer can create the obje
 
 PLACE is a hash of the target's location. It keeps the `synchronous-` marker from being valid in a copy of the target,
 because a copy may lag. A marker with TERM 0 is valid for every term. An operator writes one when replacing a lost
-target.
+target. A bucket gets two markers. Leaders need the one for its URL, so payments never depend on how a node spells the
+endpoint. A successor needs the one that includes the endpoint's host, because a replica may have the same URL.
 
 A standby reads the `trust-` records to tell whether it would accept the certificates of the primary's clients. They are
 not signed, because they never grant access to anything.
@@ -29,6 +31,7 @@ from raftpay.errors import CorruptionError, StorageError
 _SUCCESSOR: Final = "heir"
 _LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")
 _MARKER: Final = "synchronous-"
+_ANCHOR: Final = "anchor"
 ANY_TERM: Final = 0
 # The monotonic clocks of two machines are assumed to differ in speed by at most this factor.
 CLOCK_RATE_MAX: Final = 1.05
@@ -44,11 +47,6 @@ class Promises:
     def is_synchronous(self, term: int, place: str) -> bool:
         """Return whether a marker says that the backup at `place` became synchronous in Raft term `term` (0: never)."""
         return term > 0 and any(_marker(one, place) in self.markers for one in (term, ANY_TERM))
-
-
-def place_of(store: ObjectStore, url: str) -> str:
-    """Return a name for the location of a store, which is the same on every machine. Raises StorageError."""
-    return hashlib.sha256((store.identity() or url.rstrip("/")).encode()).hexdigest()[:16]
 
 
 def _marker(term: int, place: str) -> str:
@@ -106,8 +104,24 @@ class SuccessorRecord:
     def promises(self) -> Promises:
         return _promises_in(self._store.list(self._folder))
 
-    def mark_synchronous(self, term: int, place: str) -> None:
-        self._store.put_new(f"{self._folder}/{_marker(term, place)}", b"")
+    def leader_place(self, url: str) -> str:
+        """Return the location whose marker a leader needs to release entries. It is the same on every machine."""
+        return self._place(url, "")
+
+    def successor_place(self, url: str) -> str:
+        """Return the location whose marker a successor needs to keep the lineage."""
+        return self._place(url, self._store.endpoint_host())
+
+    def _place(self, url: str, host: str) -> str:
+        location = self._store.folder_identity(self._folder) or url.rstrip("/")
+        return hashlib.sha256(f"{location} {host}".rstrip().encode()).hexdigest()[:16]
+
+    def mark_synchronous(self, term: int, url: str) -> None:
+        if self._store.folder_identity(self._folder):
+            # A folder's inode is final only once it has a file, because another writer may replace an empty folder.
+            self._store.put_new(f"{self._folder}/{_ANCHOR}", b"")
+        for place in dict.fromkeys((self.successor_place(url), self.leader_place(url))):
+            self._store.put_new(f"{self._folder}/{_marker(term, place)}", b"")
 
     def may_release(self, term: int, place: str) -> bool:
         """Return True if no successor is recorded yet, so that any successor will find the entries stored so far.

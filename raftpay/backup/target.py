@@ -8,7 +8,7 @@ from typing import Final
 from raftpay.backup.catalog import BackupLog, LogBlock, link_at
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
-from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord, place_of
+from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
 from raftpay.backup.worker import StoreWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
@@ -75,9 +75,6 @@ class BackupTarget:
 
     def succession(self) -> SuccessorRecord:
         return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
-
-    def place(self) -> str:
-        return place_of(self.open().store, self.config.target)
 
     async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
         """Ship journal entries to the target as one log block. Raises StorageError."""

@@ -17,7 +17,7 @@ from typing import Final
 from raftpay.backup.catalog import PAGE_NAMES, UNKNOWN_LINK, LogBlock, contiguous_blocks, link_after, links_agree
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import BackupRepository, DigestSample, open_backups
-from raftpay.backup.takeover_records import Promises, SuccessorRecord, TrustRecord, place_of, successor_chain
+from raftpay.backup.takeover_records import Promises, SuccessorRecord, TrustRecord, successor_chain
 from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.config import StandbyConfig
 from raftpay.errors import (
@@ -273,12 +273,13 @@ class StandbyFollower:
         Returns the latest successor (or 0), the longest lease, the `Promises`, and the hash of the target's location.
         """
         backups = self._open()
+        record = SuccessorRecord(backups.store, self._cluster_id, bootstrap_id)
         if is_ready and self._claimed_s is None:
-            SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).claim(own)
+            record.claim(own)
         _, *successors = successor_chain(backups.store, self._cluster_id, bootstrap_id)
-        promises = SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).promises()
+        promises = record.promises()
         lease_s = longest_lease_s(backups, self._cluster_id, bootstrap_id, promises)
-        return successors[-1] if successors else 0, lease_s, promises, place_of(backups.store, self._config.source)
+        return successors[-1] if successors else 0, lease_s, promises, record.successor_place(self._config.source)
 
     async def _run(self) -> None:
         try:

@@ -88,8 +88,9 @@ class Takeover:
     def _has_whole_log(self) -> bool:
         """Return whether nothing was lost: the old cluster's backup was synchronous, and was restored to its end."""
         backups, cluster_id, epoch = self._target.open(), self._target.cluster_id, self._machine.epoch
-        promises = SuccessorRecord(backups.store, cluster_id, epoch.origin_id).promises()
-        if not promises.is_synchronous(self._machine.origin_synchronous_term, self._target.place()):
+        record = SuccessorRecord(backups.store, cluster_id, epoch.origin_id)
+        place = record.successor_place(self._target.config.target)
+        if not record.promises().is_synchronous(self._machine.origin_synchronous_term, place):
             return False
         log = backups.log(cluster_id, epoch.origin_id)
         blocks = log.with_tail(log.since(epoch.index), epoch.index)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.retention import expire
-from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.stores.store import FolderStore, open_store
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import render_local
 from raftpay.errors import CorruptionError, Rejected, StorageError
@@ -17,6 +17,7 @@ from raftpay.local.ports import free_pairs
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.backup.test_retention import DAY_NS, put_state
+from tests.scripted_s3 import ScriptedS3
 
 CLUSTER, FIRST, SUCCESSOR = "pay-1", 7, 8
 
@@ -102,3 +103,19 @@ def test_no_successor_is_believed_only_beside_the_own_lease(tmp_path: Path) -> N
         SuccessorRecord(Forgetful(tmp_path), CLUSTER, FIRST).watch(30.0)
     assert SuccessorRecord(FolderStore(tmp_path), CLUSTER, FIRST).watch(30.0) == 0
     assert SuccessorRecord(FolderStore(tmp_path), CLUSTER, FIRST).leases_s() == [30.0]
+
+
+def test_a_bucket_at_another_host_lets_a_leader_go_on_but_no_successor_keep_the_lineage(
+    scripted_s3: ScriptedS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = "s3://bucket/pay"
+    original = SuccessorRecord(open_store(url), CLUSTER, FIRST)
+    original.mark_synchronous(3, url)
+    # A replica has the same markers. No request is sent to its endpoint here.
+    promises = original.promises()
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://localhost:1")
+    replica = SuccessorRecord(open_store(url), CLUSTER, FIRST)
+
+    assert promises.is_synchronous(3, original.successor_place(url))
+    assert promises.is_synchronous(3, replica.leader_place(url))
+    assert not promises.is_synchronous(3, replica.successor_place(url))

@@ -10,7 +10,7 @@ import pytest
 from raftpay.analytics.export import node_source
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
-from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, place_of
+from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord
 from raftpay.client import AsyncClient
 from raftpay.errors import OutcomeUnknown, Rejected, StorageError
 from raftpay.failover import fence, standby, takeover
@@ -142,7 +142,7 @@ def test_a_promotion_without_accepting_a_loss_keeps_the_lineage(
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("case", ["whole", "too early", "a copy of the target"])
+@pytest.mark.parametrize("case", ["whole", "too early", "a copy of the target", "a copy in a root with the same inode"])
 def test_a_restore_keeps_the_lineage_only_if_it_has_the_end_of_the_real_target(
     run_cluster: RunCluster, target: Path, tmp_path: Path, case: str
 ) -> None:
@@ -153,6 +153,9 @@ def test_a_restore_keeps_the_lineage_only_if_it_has_the_end_of_the_real_target(
                 new = restored(target, tmp_path / "new", synchronous(target))
             await pay(client, "t1")
         source = shutil.copytree(target, tmp_path / "copy") if case == "a copy of the target" else target
+        if case == "a copy in a root with the same inode":
+            for folder in [one for one in target.iterdir() if one.is_dir()]:
+                shutil.copytree(folder.rename(tmp_path / folder.name), folder)
         if case != "too early":
             new = restored(source, tmp_path / "new", synchronous(source))
         async with running(new):
@@ -199,7 +202,7 @@ def test_another_target_counts_only_once_an_operator_says_so(
             await refusal(cluster, "not the target in which the backup became synchronous")
 
             store = FolderStore(other)
-            SuccessorRecord(store, "test", leader.raft.bootstrap_id).mark_synchronous(ANY_TERM, place_of(store, ""))
+            SuccessorRecord(store, "test", leader.raft.bootstrap_id).mark_synchronous(ANY_TERM, other.as_uri())
 
             await pay(await cluster.client(await live_leader(cluster)), "t2")
         async with running(restored(other, tmp_path / "new")) as new:
@@ -213,6 +216,9 @@ def test_a_leader_ships_a_lost_snapshot_itself_if_no_follower_does(run_cluster: 
         async with run_cluster(synchronous(target, lease_s=60)) as cluster:
             old, _ = await paying(cluster, target)
             first, second = sorted(await cluster.followers(), key=lambda node: node.name)
+            # While an entry is only in the tail, a new leader waits for a follower to ship it, and gives way too soon.
+            log = BackupRepository(FolderStore(target)).log("test", old.raft.bootstrap_id)
+            await until(lambda: [*log.chained(old.raft.last_index)])
             for node in (old, first):
                 await node.shipping.stop()
             shutil.rmtree(target / "states")

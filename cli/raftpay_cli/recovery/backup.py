@@ -16,7 +16,7 @@ from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, open_backups, open_to_write
 from raftpay.backup.retention import expire as expire_backups
 from raftpay.backup.retention import expire_tails
-from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord, place_of
+from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord
 from raftpay.config import DAYS, DAYS_FORM, MIB
 from raftpay.errors import ConfigError, DiskFullError, Rejected, StorageError
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -242,7 +242,7 @@ def _adopt_target(settings: CliSettings, bootstrap_id: int) -> None:
         raise ConfigError(f"{config.path} has no section [backup]: name the new target there")
     store = open_to_write(config.backup.target, config.backup.key).store
     record = SuccessorRecord(store, config.cluster_id, bootstrap_id)
-    record.mark_synchronous(ANY_TERM, place_of(store, config.backup.target))
+    record.mark_synchronous(ANY_TERM, config.backup.target)
     settings.mark_done(f"The synchronous backup goes to {config.backup.target}.")
     say(f"Payments resume once {config.backup.target} has a snapshot. Restore the standby anew from there.")
 

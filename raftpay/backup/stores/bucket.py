@@ -85,8 +85,10 @@ class BucketRequests(Protocol):
 class BucketStore:
     """Stores objects below a prefix of an S3 bucket. `url` appears in errors, and `pause` sleeps between retries."""
 
-    def __init__(self, requests: BucketRequests, url: str, pause: Callable[[float], None] = time.sleep) -> None:
-        self._requests, self._url, self._pause = requests, url, pause
+    def __init__(
+        self, requests: BucketRequests, url: str, pause: Callable[[float], None] = time.sleep, *, host: str = ""
+    ) -> None:
+        self._requests, self._url, self._pause, self._host = requests, url, pause, host
         self._has_checksum = True
 
     def put_new(self, name: str, data: bytes) -> bool:
@@ -162,6 +164,12 @@ class BucketStore:
 
     def identity(self) -> str:
         return ""
+
+    def folder_identity(self, folder: str) -> str:
+        return ""
+
+    def endpoint_host(self) -> str:
+        return self._host
 
     @contextmanager
     def _explained(self, doing: str, name: str) -> Iterator[None]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, TypeVar
+from urllib.parse import urlsplit
 
 import obstore
 from obstore.exceptions import BaseError
@@ -39,6 +40,7 @@ _BUCKET: Final = re.compile(r"[A-Za-z0-9._:-]+")
 _ENDPOINT: Final = re.compile(
     r"https?://(?:[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]+))?(?:/[!-~]*)?", re.ASCII | re.IGNORECASE
 )
+_ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
 _PORT_MAX: Final = 65_535
 
 # This pattern extracts the HTTP status and the body from an obstore error message (object_store 0.14,
@@ -136,6 +138,12 @@ class S3Requests:
         return self._clients[is_large, has_checksum]
 
 
+def endpoint_host() -> str:
+    """Return the host of the endpoint in the environment. If several variables name different ones, return them all."""
+    hosts = {urlsplit(os.environ[name]).hostname or "" for name in _ENDPOINT_VARIABLES if name in os.environ}
+    return " ".join(sorted(hosts)) or "amazonaws.com"
+
+
 def _check_settings(bucket: str) -> None:
     """Raise ConfigError if the bucket name or the AWS variables would make an invalid URL or header.
 
@@ -147,7 +155,7 @@ def _check_settings(bucket: str) -> None:
         value = os.environ.get(variable, "")
         if not value.isprintable() or value != value.strip():
             raise ConfigError(f"{variable} contains a line break or stray white space: remove it")
-    for variable in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"):
+    for variable in _ENDPOINT_VARIABLES:
         if variable in os.environ:
             value = os.environ[variable]
             found = _ENDPOINT.fullmatch(value)

@@ -75,6 +75,12 @@ class ObjectStore(Protocol):
     def identity(self) -> str:
         """Return a value that changes if another folder appears at the path, as after an unmount. Buckets give ""."""
 
+    def folder_identity(self, folder: str) -> str:
+        """Return a value that tells this folder of the store from a copy of its files. Buckets give ""."""
+
+    def endpoint_host(self) -> str:
+        """Return the name by which this process reaches the store's server, or "" if it has none."""
+
 
 class FolderStore:
     """Stores objects as files in a folder, which should be on another machine, or at least on another disk.
@@ -171,6 +177,13 @@ class FolderStore:
         # Only the inode is used, because the device number differs between machines and mounts.
         with self._mapped("looking for backups"):
             return str(self._root.stat().st_ino)
+
+    def folder_identity(self, folder: str) -> str:
+        # The root's inode is not enough, because the roots of all volumes of one kind have the same.
+        return f"{self.identity()}/{self._look(folder, lambda path: path.stat().st_ino) or 0}"
+
+    def endpoint_host(self) -> str:
+        return ""
 
     @contextmanager
     def _mapped(self, doing: str) -> Iterator[None]:
@@ -322,10 +335,10 @@ def open_store(url: str) -> ObjectStore:
     """Open the store at a URL such as file:///mnt/backup or s3://bucket/prefix. Raises ConfigError."""
     parts = urlsplit(url)
     if parts.scheme == "s3" and parts.netloc:
-        from raftpay.backup.stores.s3 import S3Requests  # noqa: PLC0415 - obstore is needed only for S3
+        from raftpay.backup.stores.s3 import S3Requests, endpoint_host  # noqa: PLC0415 - obstore is needed only for S3
 
         prefix = unquote(parts.path).strip("/")
-        return BucketStore(S3Requests(parts.netloc, prefix), f"s3://{parts.netloc}/{prefix}")
+        return BucketStore(S3Requests(parts.netloc, prefix), f"s3://{parts.netloc}/{prefix}", host=endpoint_host())
     if parts.scheme != "file" or parts.netloc or not parts.path.startswith("/"):
         raise ConfigError(
             f"found {url!r} as the backup target, expected file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
