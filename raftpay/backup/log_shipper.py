@@ -122,6 +122,9 @@ class LogShipper:
         self._short: list[Sequence[Entry]] = []
         # The highest log index that a caller of `wait_covered` has waited for.
         self._wanted = 0
+        # Without a lease, `_covered` starts at the target's last block, although there may be a gap before that. This
+        # is true until the first caller of `wait_covered` has had that corrected.
+        self._may_hide_gap = self._lease_s == math.inf
         self._progress = LogShipperProgress()
         self.verifications = VerificationMonitor(target)
         # Snapshots are shipped by separate workers, so that a long upload does not delay the log.
@@ -168,7 +171,7 @@ class LogShipper:
     async def wait_covered(self, index: int) -> None:
         """Ship the log up to the applied entry `index` without delay, and return once the target has it."""
         self._wanted = max(self._wanted, index)
-        while self._covered < index or not self.is_confirmed:
+        while self._covered < index or not self.is_confirmed or self._may_hide_gap:
             await pause(_WAIT_STEP_S)
 
     def _place(self) -> int:
@@ -190,6 +193,8 @@ class LogShipper:
             return False
         if not self.is_confirmed:
             return self._head is None or self._head.last <= self._raft.applied_index
+        if self._wanted and self._may_hide_gap:
+            return True
         has_more = self._progress.next <= self._raft.applied_index
         return has_more and (self._target.replica.machine.epoch.successor != 0 or self._is_urgent())
 
@@ -213,6 +218,10 @@ class LogShipper:
         self._marks.append(_Mark(applied, now_s, self._target.lease_now_s(), is_leader, is_current))
         try:
             if self.is_confirmed or await self._try_confirm():
+                if self._wanted and self._may_hide_gap:
+                    # Count the log as covered only up to the newest saved state, until the later blocks are listed.
+                    state_index = await self._worker.run(self._newest_state_index)
+                    self._covered, self._may_hide_gap = min(self._covered, state_index), False
                 await self._do_part(applied)
         except StorageError:
             self._is_stale = True
@@ -286,9 +295,12 @@ class LogShipper:
 
     def _find_head(self, last_index: int) -> tuple[LogBlock | None, int]:
         """Return the target's last log block, and the log index of its newest saved state."""
-        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
-        state_index = max((state.index for state in states), default=0)
+        state_index = self._newest_state_index()
         return self._target.log().head(max(last_index, state_index)), state_index
+
+    def _newest_state_index(self) -> int:
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
+        return max((state.index for state in states), default=0)
 
     async def _look(self) -> bool:
         """List what other nodes have shipped. Returns whether the target has more of the log than this node knew."""

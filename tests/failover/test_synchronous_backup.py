@@ -1,5 +1,6 @@
 """With a synchronous backup nothing is shown before it is in the target, so a successor loses nothing."""
 
+import itertools
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -276,6 +277,44 @@ def test_one_request_waits_for_an_asynchronous_backup(run_cluster: RunCluster, t
 
                 assert again.result.wire_name == "exists"
                 assert BackupRepository(FolderStore(target)).history("test").end >= leader.raft.applied_index
+
+    run_scenario(scenario)
+
+
+def test_a_payment_beyond_a_gap_in_the_backup_waits_for_the_snapshot_even_after_a_restart(
+    run_cluster: RunCluster, target: Path, refuse: Refuse
+) -> None:
+    settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n[journal]\nsegment_bytes = 1048576\n"
+    backups, payout = BackupRepository(FolderStore(target)), Transfer("payout", "alice", "bob", 1)
+
+    async def scenario() -> None:
+        async with run_cluster(f"{STEADY}{settings}{backup_to(target)}") as cluster:
+            leader, payer = await begun(cluster, target)
+            refuse("")
+            shipped = leader.raft.last_index
+            for batch in itertools.count():
+                transfers = [Transfer(f"{batch}-{n}", "alice", "bob", 1, reference="r" * 99) for n in range(500)]
+                await payer.result(payer.send_transfers(*transfers))
+                if all(node.replica.journal.first_index > shipped + 1 for node in cluster.nodes.values()):
+                    break
+            refuse("states/")
+            await pay(payer, "beyond-the-gap")
+            log, index = backups.log("test", leader.raft.bootstrap_id), leader.raft.applied_index
+            await until(lambda: [*log.chained(index)])
+            await close_all(cluster)
+            await cluster.start()
+            leader = await live_leader(cluster)
+
+            async with AsyncClient(cluster.config.client_addresses) as client:
+                await client.create_transfer(payout)
+                index = leader.raft.applied_index
+                with pytest.raises(OutcomeUnknown, match="not known to be in the backup"):
+                    await client.create_transfer(payout, wait_for_backup=True, deadline_s=1)
+                assert backups.history("test").end < index
+
+                refuse(None)
+                await client.create_transfer(payout, wait_for_backup=True)
+                assert backups.history("test").end >= index
 
     run_scenario(scenario)
 
