@@ -28,7 +28,7 @@ from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
 from raftpay.gateway.request_log import REQUEST_ID, RequestLog
-from raftpay.gateway.routes import HEADERS, LINEAGE, ApiCall, HeadAnswered, Route, RouteTable, path_of
+from raftpay.gateway.routes import HEADERS, LINEAGE, REPEAT, WAIT, ApiCall, HeadAnswered, Route, RouteTable, path_of
 from raftpay.gateway.site import StaticSite
 from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.wire.fair_share import FairShare
@@ -170,6 +170,7 @@ class Gateway:
                 self._clients.release(reader)
         elif error.problem.retry == "new_id" and request_parser.is_repeat(request):
             advise_repeat(error.problem)
+            error.headers = {**error.headers, REPEAT: "true"}
         return error
 
     async def _log_in(self, request: web.BaseRequest, token: str) -> None:
@@ -278,6 +279,8 @@ class Gateway:
 
     async def _use_writer(self, call: ApiCall, token: str, lineage: int) -> None:
         call.headers[LINEAGE] = str(lineage)
+        if call.is_repeat:
+            call.headers[REPEAT] = "true"
         if call.client is not self._clients.try_get(token, lineage, repeats=call.is_repeat):
             writer = await self._clients.writer(token, lineage, reader=call.client, repeats=call.is_repeat)
             self._swap_client(call, writer)
@@ -327,6 +330,7 @@ async def _with_backup(call: ApiCall, handle: Callable[[], Awaitable[object]]) -
     """Run a write, and wait until it is in the backup. Both use one client, so a restore in between is detected."""
     reply = await handle()
     await call.client.wait_for_backup()
+    call.headers[WAIT] = "backup"
     return reply
 
 

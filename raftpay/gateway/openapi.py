@@ -37,15 +37,27 @@ _LINEAGE: Final = {
 _WAIT: Final = {
     "name": WAIT,
     "in": "header",
-    "description": "With `backup`, a write that succeeds is answered only when it is in the backup target too.",
+    "description": "With `backup`, a write that succeeds is answered only when it is in the backup target too. "
+    "The reply then has this header too. A gateway of release 0.4.0 ignores it.",
     "schema": {"type": "string", "enum": ["backup"]},
 }
 _REPEAT: Final = {
     "name": REPEAT,
     "in": "header",
     "description": "Send `true` to repeat a transfer or transaction while a loss is open. A refusal then does not "
-    "spend the id. It is refused if no loss is open, and for ISO 20022 messages.",
+    "spend the id. It is refused if no loss is open, and for ISO 20022 messages. The reply has this header too if "
+    "it was honoured. A gateway of release 0.4.0 ignores it.",
     "schema": {"type": "string", "enum": ["true", "false"]},
+}
+_REPEAT_ECHO: Final = {
+    REPEAT: {
+        "description": "The request was handled as a repeat, so no refusal spent an id.",
+        "schema": {"const": "true"},
+    }
+}
+_ECHOES: Final = {
+    WAIT: {"description": "The write is in the backup target, as the request asked.", "schema": {"const": "backup"}},
+    **_REPEAT_ECHO,
 }
 _KEY: Final = "The id of what is created, such as a UUID. Send the same one with every retry."
 _LEDGER_CODES: Final = {409: "a refusal that spends the id", 422: "a refusal of what can never succeed"}
@@ -122,7 +134,8 @@ def _statuses() -> list[int]:
 def _problem(status: int, schema: Json) -> Json:
     codes = [f"`{code}`" for code, kind in KINDS.items() if kind[0] == status]
     codes += [_LEDGER_CODES[status]] if status in _LEDGER_CODES else []
-    return {"description": ", or ".join(codes), "content": {PROBLEM_JSON: {"schema": schema}}}
+    headers = {"headers": _REPEAT_ECHO} if status == HTTPStatus.CONFLICT else {}
+    return {"description": ", or ".join(codes), "content": {PROBLEM_JSON: {"schema": schema}}, **headers}
 
 
 def _operation(route: Route, schema_of: dict[object, Json], components: dict[str, Json]) -> Json:
@@ -136,6 +149,9 @@ def _operation(route: Route, schema_of: dict[object, Json], components: dict[str
         replayed = {REPLAYED: {"schema": {"const": "true"}}}
         responses["200"] = {"description": "Created by an earlier request", "headers": replayed, "content": reply}
         responses["201"] = {"description": "Created", "content": reply}
+    if route.method != "GET" and route.writes_ledger:
+        for response in responses.values():
+            response["headers"] = response.get("headers", {}) | _ECHOES
     responses |= {str(status): {"$ref": f"#/components/responses/{status}"} for status in _statuses()}
     for status, meaning in route.other_replies.items():
         as_problem = _problem(status, schema_of[Problem])["content"] if status in _statuses() else {}

@@ -22,7 +22,12 @@ def pay_and_wait(addresses):
         web.make("/v1/accounts/a", currency="EUR")
         web.make("/v1/accounts/b", currency="EUR")
         assert web("PUT", "/v1/transfers/t1", body, Raftpay_Wait="standby").verdict[:2] == (400, "malformed")
-        assert web("PUT", "/v1/transfers/t1", body, Raftpay_Wait="backup").status == 201
+        plain = web("PUT", "/v1/transfers/t0", body, Raftpay_Repeat="false")
+        assert (plain.status, plain.headers["Raftpay-Wait"], plain.headers["Raftpay-Repeat"]) == (201, None, None)
+        waited = web("PUT", "/v1/transfers/t1", body, Raftpay_Wait="backup")
+        assert (waited.status, waited.headers["Raftpay-Wait"]) == (201, "backup")
+        described = web.get("/openapi.json")["paths"]["/v1/transfers/{id}"]["put"]["responses"]
+        assert {"Raftpay-Wait", "Raftpay-Repeat"} <= {*described["200"]["headers"]} & {*described["201"]["headers"]}
 
 
 @pytest.mark.long

@@ -131,7 +131,9 @@ def repeat_everywhere(live, web):
 
     repeat = {"Raftpay_Lineage": cluster["lineage"], "Raftpay_Repeat": "true"}
     for path, sent in (("/v1/transfers/out", body), ("/v1/transactions/out", {"legs": [body]})):
-        assert web("PUT", path, sent, **repeat).verdict == (409, "exceeds_credits", "not_this_time", "same_id")
+        reply = web("PUT", path, sent, **repeat)
+        assert reply.verdict == (409, "exceeds_credits", "not_this_time", "same_id")
+        assert reply.headers["Raftpay-Repeat"] == "true"
     batch = web("POST", "/v1/batches", {"transfers": [{"id": "out", **body}]}, Raftpay_Wait="backup", **repeat)
     assert batch["transfers"][0]["problem"]["retry"] == "same_id"
     assert web("POST", "/v1/iso20022", b"<a/>", Content_Type="application/xml", **repeat).status == 400
@@ -150,7 +152,8 @@ def repeat_everywhere(live, web):
             assert "new id" not in str(raised.value)
         assert client.lookup_refusals(["out", "sale"]) == [0, 0]
         assert [one.result.wire_name for one in client.create_transfers(LOST[1::-1])] == ["exceeds_credits", "created"]
-    assert web("PUT", "/v1/transfers/out", body, Raftpay_Wait="backup", **repeat).status == 201
+    reply = web("PUT", "/v1/transfers/out", body, Raftpay_Wait="backup", **repeat)
+    assert (reply.status, reply.headers["Raftpay-Wait"], reply.headers["Raftpay-Repeat"]) == (201, "backup", "true")
     assert live.run("transfer", "a", "b", "0.07", "--id=other", "--repeat", "--wait-for-backup").exit_code == 0
     assert web("PUT", "/v1/transfers/new", body, Raftpay_Lineage=cluster["lineage"]).verdict[3] == "new_id"
 
