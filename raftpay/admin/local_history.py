@@ -35,6 +35,8 @@ class KnownHistory:
     # The index and term of the last log entry included. Both are 0 if only archived history was read.
     last_index: int = 0
     last_term: int = 0
+    # True if later entries were left out, because they may still be waiting for a synchronous backup.
+    is_held_back: bool = False
 
     @property
     def recent_rows(self) -> int:
@@ -97,16 +99,21 @@ def sealed_history(path: Path) -> KnownHistory:
     return KnownHistory(manifests, [], manifests[-1].time if manifests else 0)
 
 
-def known_history(path: Path, committed_index: int | None, sizes: WindowSizes = _SIZES) -> KnownHistory:
+def known_history(
+    path: Path, committed_index: int | None, sizes: WindowSizes = _SIZES, *, released_index: int = 0
+) -> KnownHistory:
     """Return the sealed history in a data directory, plus the later rows in its snapshot and journal.
 
     Log entries after `committed_index` are left out. Pass None to include all entries when no node can say what is
-    committed. Raises the same errors as `sealed_manifests`, and CorruptionError if the snapshot or journal cannot be
-    read.
+    committed. With a synchronous backup, entries after `released_index`, the last that the leader has applied, are left
+    out too, because they may still be lost. Raises the same errors as `sealed_manifests`, and CorruptionError if the
+    snapshot or journal cannot be read.
     """
     cluster_id, _ = read_identity(path)
     for _ in range(_TRIES_MAX):
-        made = replay(path, cluster_id, ParquetStore(), sizes, last_index=committed_index)
+        made = replay(
+            path, cluster_id, ParquetStore(), sizes, last_index=committed_index, released_index=released_index
+        )
         if not made.problems:
             break
     if made.ledger is None:
@@ -114,4 +121,5 @@ def known_history(path: Path, committed_index: int | None, sizes: WindowSizes = 
     # The sealed history is read after the replay, so that segments sealed in the meantime are not counted twice.
     sealed = sealed_history(path)
     recent = list(made.unsealed(len(sealed.manifests)))
-    return KnownHistory(sealed.manifests, recent, max(sealed.time, made.ledger.time), made.last_index, made.last_term)
+    time = max(sealed.time, made.ledger.time)
+    return KnownHistory(sealed.manifests, recent, time, made.last_index, made.last_term, made.is_held_back)

@@ -51,6 +51,8 @@ class ReplayResult:
     # The last entry that is known to be committed.
     committed_index: int = 0
     last_term: int = 0
+    # True if the replay stopped at an entry that may still be waiting for a synchronous backup.
+    is_held_back: bool = False
     # For each history segment that the replay completed, the index of the entry that completed it.
     made_at: dict[int, int] = field(default_factory=dict)
     # The number of sealed segments whose closing balances were compared with the replayed ledger.
@@ -114,8 +116,11 @@ def replay(
     *,
     common_index: int = 0,
     last_index: int | None = None,
+    released_index: int | None = None,
 ) -> ReplayResult:
     """Open a data directory in memory as a starting node would, and apply its journal up to `last_index`.
+
+    If `released_index` is given, later entries are applied only while the backup is not synchronous.
 
     The state digest is taken after the entry at `common_index`. Problems are listed in the result, not raised. If a
     node is writing to the directory, the replay may see an inconsistent state and should be repeated.
@@ -127,14 +132,16 @@ def replay(
             parts = ReplicaParts(archive=partial(Archive.open, store=store, is_thorough=True))
             replica = Replica.open(OverlayDisk(path), options, parts)
             opened.callback(replica.close)
-            _apply_all(replica, made, last_index, common_index)
+            _apply_all(replica, made, last_index, common_index, released_index)
             made.ledger = replica.ledger
         except RaftpayError as error:
             made.problems.append(f"snapshot and journal cannot be replayed: {error}")
     return made
 
 
-def _apply_all(replica: Replica, made: ReplayResult, last_index: int | None, common_index: int) -> None:
+def _apply_all(
+    replica: Replica, made: ReplayResult, last_index: int | None, common_index: int, released_index: int | None
+) -> None:
     journal, snapshots = replica.journal, replica.snapshots
     made.problems += [reason for _, reason in snapshots.damaged]
     made.problems += _different_files(replica.archive, snapshots)
@@ -144,7 +151,11 @@ def _apply_all(replica: Replica, made: ReplayResult, last_index: int | None, com
     last_index = journal.last_index if last_index is None else min(last_index, journal.last_index)
     # If the journal was compacted past `last_index`, use the term of the last entry that was compacted away.
     made.last_term = journal.term_at(max(last_index, journal.first_index - 1))
+    safe_index = last_index if released_index is None else max(released_index, made.snapshot_index)
     for entry in entries_between(journal, journal.first_index, last_index):
+        if entry.index > safe_index and replica.machine.synchronous_term:
+            made.last_term, made.is_held_back = journal.term_at(entry.index - 1), True
+            break
         _take(entry, replica, made, common_index)
     made.problems += [
         f"debits and credits of {line.currency} differ after entry {made.last_index}: {line.debits_posted} and "

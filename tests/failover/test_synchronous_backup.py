@@ -1,6 +1,8 @@
 """With a synchronous backup nothing is shown before it is in the target, so a successor loses nothing."""
 
+import asyncio
 import itertools
+import json
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -21,6 +23,7 @@ from raftpay.server import backup_mode
 from raftpay.server.node import HOLD_VARIABLE, Node
 from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
 from tests.failover.test_standby import has, pay
+from tests.reconcile.test_report import raftpay
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import RunCluster, restored, running, target
 
@@ -117,6 +120,28 @@ def test_nothing_shows_a_payment_until_the_target_has_it(run_cluster: RunCluster
             refuse(None)
             assert (await client.result(held))[1] == b"\0"
             await until(lambda: all(has(node, "held") for node in cluster.nodes.values()))
+
+    run_scenario(scenario)
+
+
+def test_sql_leaves_out_a_payment_that_the_target_lacks(run_cluster: RunCluster, target: Path, refuse: Refuse) -> None:
+    query = "SELECT id FROM transfers WHERE id IN ('paid', 'held')"
+
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target, lease_s=60)) as cluster:
+            leader, client = await paying(cluster, target)
+            await pay(client, "paid")
+            refuse("log-")
+            client.send_transfers(Transfer("held", "alice", "bob", 1))
+            await refusal(cluster, "the target is full")
+
+            offline = await asyncio.to_thread(raftpay, "sql", query, "--json", f"--data={leader.node_config.data}")
+            assert {"id": "held"} not in json.loads(offline.stdout)
+            assert "the backup is synchronous" in " ".join(offline.stderr.split())
+
+            addresses = [f"--address={address}" for address in cluster.config.client_addresses]
+            online = await asyncio.to_thread(raftpay, "sql", query, "--json", *addresses)
+            assert (online.exit_code, json.loads(online.stdout)) == (0, [{"id": "paid"}]), online.output
 
     run_scenario(scenario)
 

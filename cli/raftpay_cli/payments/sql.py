@@ -69,7 +69,8 @@ def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, 
     if data is None:
         view = settings.view(timeout_s=TIMEOUT_S)
         data, leader = data_directory(view, settings.data_directories(), node), view.leader
-    history = sealed_history(data) if sealed else known_history(data, None if leader is None else leader.commit_index)
+    committed, released = (None, 0) if leader is None else (leader.commit_index, leader.applied_index)
+    history = sealed_history(data) if sealed else known_history(data, committed, released_index=released)
     answer = run_sql(data.resolve(), history.manifests, query, history.recent)
     if is_csv:
         emit_csv(answer.columns, (map(_csv_value, row) for row in answer.rows))
@@ -141,11 +142,17 @@ def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:
 
     The warning matters because a user who does not find a payment might pay it again.
     """
+    if leader is None and history.is_held_back:
+        return (
+            f"No leader was asked, and the backup is synchronous: the log entries after {history.last_index:,} were "
+            "left out, so acknowledged transfers may be missing. To see them, query a running cluster without --data."
+        )
     if leader is None:
         return "No leader was asked: the last transfers may not be committed, and later ones may be missing."
     if why := staleness_warning(leader):
         return why
-    if history.last_index < leader.commit_index:
+    # No caller has been told of an entry that is held back, so the answer is complete without it.
+    if history.last_index < leader.commit_index and not history.is_held_back:
         return (
             f"The log here ends at entry {history.last_index:,}, the cluster's at {leader.commit_index:,}: "
             "recent transfers are missing."
