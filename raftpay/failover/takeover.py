@@ -44,6 +44,7 @@ class Takeover:
         self._seen = -1, 0.0
         # The time since which this node has known that its own cluster is the successor, or None.
         self._claimed_s: float | None = None
+        self.bypassed_id = 0
         self._worker = StoreWorker(target.replica, target.environment.threads)
 
     async def stop(self) -> None:
@@ -72,6 +73,7 @@ class Takeover:
             raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
         if line[-1] != own:
             raise Rejected(replaced_message(line[-1]) if own in line else _taken_over(line[-1]))
+        self.bypassed_id = 0 if line[1] == own else line[-2]
         self._claimed_s = self._now_s() if self._claimed_s is None else self._claimed_s
         if (left_s := self._claimed_s + lease_s - self._now_s()) > 0:
             raise OutcomeUnknown(

@@ -67,6 +67,7 @@ class LossInfo(Struct, frozen=True):
     state: "open" until it is "reconciled" or "waived". A loss from before release 0.5.0 begins as "untracked".
     closed_by, reason: who closed it, and why it was waived.
     skipped: the ids and prefixes that `raftpay reconcile --remember` has skipped. The status leaves them out.
+    bypassed_id: the bootstrap id of a successor of the lost cluster whose payments are missing too, or 0.
     """
 
     bootstrap_id: int
@@ -77,6 +78,7 @@ class LossInfo(Struct, frozen=True):
     closed_by: str = ""
     reason: str = ""
     skipped: tuple[str, ...] = ()
+    bypassed_id: int = 0
 
     @property
     def is_open(self) -> bool:

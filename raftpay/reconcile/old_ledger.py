@@ -46,7 +46,9 @@ class Ancestry:
 
         That happens after `raftpay open --replace`. The new ledger then lacks that cluster's payments, and `old` too.
         """
-        successor = old.replica.machine.epoch.successor
+        # A cluster that died without a closing entry names no successor, so the record of its loss must.
+        recorded = (loss.bypassed_id for loss in self.losses or () if loss.bootstrap_id == old.bootstrap_id)
+        successor = old.replica.machine.epoch.successor or next(recorded, 0)
         return 0 if successor in (self.bootstrap_id, *self.ancestors) else successor
 
 

@@ -52,6 +52,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     fork: LedgerPosition | None = None
     # True if a data loss at this epoch's start stays open until reconciled or waived (since command version 6).
     tracks_loss: bool = False
+    # The cluster that had taken over from the origin, and that `raftpay open --replace` gave up; otherwise 0.
+    bypassed_id: int = 0
 
     def restored(
         self,
@@ -103,7 +105,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     def is_same(self, other: "Epoch") -> bool:
         """Return whether two epochs are equal, ignoring the fields that nodes of older releases drop."""
         own, theirs = (
-            [replace(one, origin=None, fork=None, tracks_loss=False) for one in epoch.line] for epoch in (self, other)
+            [replace(one, origin=None, fork=None, tracks_loss=False, bypassed_id=0) for one in epoch.line]
+            for epoch in (self, other)
         )
         return own == theirs
 

@@ -41,6 +41,7 @@ def losses_of(epoch: Epoch, settings: Mapping[str, bytes]) -> list[LossInfo]:
             continue
         if one.lineage != lineage:
             loss = LossInfo(lost_id, one.index, one.time, lineage, "open" if one.tracks_loss else "untracked")
+            loss = replace(loss, bypassed_id=one.bypassed_id)
             if stored := settings.get(f"{_CLOSED}{lost_id:x}"):
                 closing = msgpack.decode(stored, type=_Closing)
                 loss = replace(loss, state=closing.state, closed_by=closing.by, reason=closing.reason)

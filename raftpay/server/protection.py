@@ -73,6 +73,9 @@ class TailPort(Protocol):
 
 
 class TakeoverPort(Protocol):
+    # After `claim_ledger`, the bootstrap id of the replaced cluster if that is not the origin itself; otherwise 0.
+    bypassed_id: int
+
     async def predecessor(self) -> Predecessor:
         """Describe the old cluster that opening this restored ledger would close. Raises NotCommitted."""
 

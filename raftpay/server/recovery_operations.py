@@ -258,7 +258,10 @@ class EpochOperations:
         lineage = (
             epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
         )
-        return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time())
+        # A node of an earlier release would drop the field, so it is set only when no member is that old.
+        may_note = self._raft.command_version >= LOSSES_VERSION
+        bypassed_id = self._inheriting.bypassed_id if self._inheriting is not None and may_note else 0
+        return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time(), bypassed_id=bypassed_id)
 
     def take_over(self, call: Call, request: TakeOver) -> None:
         if not self._raft.is_ready:

@@ -180,7 +180,8 @@ def test_senders_repeat_in_any_order_until_the_loss_is_waived(run_cluster, tmp_p
     after_disasters(run_cluster, tmp_path, monkeypatch, check, LOST)
 
 
-def test_a_ledger_that_was_closed_for_a_lost_successor_gives_no_all_clear(run_cluster, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "dead"])
+def test_a_ledger_whose_successor_was_lost_too_gives_no_all_clear(run_cluster, tmp_path, monkeypatch, is_closed):
     monkeypatch.setattr("raftpay.failover.takeover._SILENCE_S", 0.0)
     (target := tmp_path / "target").mkdir()
     settings = f"{STEADY}{backup_to(target)}"
@@ -204,6 +205,8 @@ def test_a_ledger_that_was_closed_for_a_lost_successor_gives_no_all_clear(run_cl
             await (await first.client(await first.leader())).create_accounts("a", "b")
             second, first_id = await lose(first, tmp_path / "second", [Transfer("early", "a", "b", 1)])
             third = restored(target, tmp_path / "third", settings, first_id)
+            if not is_closed:
+                await first.close()
             async with running(second):
                 second_id = (await second.leader()).raft.bootstrap_id
                 opened = await asyncio.to_thread(Site(second).run, "open", "--yes", f"--replace={first_id:x}")
