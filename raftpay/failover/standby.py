@@ -377,10 +377,14 @@ class StandbyFollower:
         blocks = log.since(epoch.index, PAGE_NAMES, is_chained=is_chained)
         if len(blocks) >= PAGE_NAMES and not contiguous_blocks(blocks, epoch.index):
             blocks = log.since(epoch.index)
-        # The small blocks of a synchronous backup are read only during a takeover. The target's markers are checked
-        # too, because the entry that made the backup synchronous may itself exist only in such a block.
-        is_claimed = self._claimed_s is not None
-        has_tail = is_claimed and bool(self._promises.markers or self._replica.machine.origin_synchronous_term)
+        # The small blocks of a synchronous backup are read during a takeover. The entry that made the backup
+        # synchronous may itself exist only in such a block, so the target's markers count too. For the same reason they
+        # are read before a takeover if the log looks stale: a standby that lacks that entry would refuse to begin one.
+        is_synchronous = bool(self._replica.machine.origin_synchronous_term)
+        if self._claimed_s is None:
+            has_tail = not is_synchronous and not is_chained
+        else:
+            has_tail = is_synchronous or bool(self._promises.markers)
         if has_tail and len(blocks) < PAGE_NAMES:
             blocks = log.with_tail(blocks, epoch.index)
         whole = [block for block in blocks if block.name not in self._damaged]

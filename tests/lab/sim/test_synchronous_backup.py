@@ -1,10 +1,29 @@
 """Simulated clusters with a synchronous backup, under all faults. synchronous_checks.py has the rules."""
 
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
 import pytest
 
-from raftpay.lab.sim.backup_scenario import HEALTHIER_WEIGHT, LEASE_S, BackupScenario, ScenarioEnding, SuspendKind
+from raftpay.backup.repository import BackupRepository
+from raftpay.client import AsyncClient
+from raftpay.errors import NotCommitted, OutcomeUnknown
+from raftpay.lab.sim.backup_scenario import (
+    HEALTHIER_WEIGHT,
+    LEASE_S,
+    BackupScenario,
+    ScenarioEnding,
+    SuspendKind,
+)
+from raftpay.lab.sim.cluster import program_for
+from raftpay.lab.sim.failover import RETRY_S
+from raftpay.lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay.lab.sim.settings import CLUSTER
 from raftpay.lab.sim.simulation import SimPlan, Simulation
+from raftpay.ledger import Account
 from tests.lab.sim.test_failover import run
+from tests.lab.sim.test_self_promotion import two_sites
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -29,3 +48,41 @@ def test_a_successor_keeps_the_lineage(ending: ScenarioEnding, suspend: SuspendK
     assert simulation.invariants.synchronous.promised_max > 0
     assert simulation.standby.epoch is not None
     assert simulation.standby.epoch.lineage == 0
+
+
+def test_a_standby_is_promoted_without_loss_if_only_the_tail_says_that_the_backup_is_synchronous() -> None:
+    with two_sites() as sites:
+        sites.change(standby=0)
+        primary, machine = sites.run.cluster, sites.leader.process.replica.machine
+        sites.lose()
+        sites.cuts[EVERYONE] = StoreCondition.THROTTLING
+        object.__setattr__(primary.world.site, "backup", replace(sites.run.backup.config, synchronous=True))
+        primary.switch_on()
+        assert sites.until(lambda: sites.run.invariants.synchronous.promised_max)
+        sites.ask(lambda client: client.create_accounts([Account("only-in-the-tail", "EUR")]))
+        sites.lose()
+        # Leave the target as if only the leader had uploaded since the restart, which it does into the tail.
+        objects, log = sites.run.backup.objects, BackupRepository(sites.store).log(CLUSTER, sites.origin)
+        for block in list(log.chained(machine.epoch.index + 1)):
+            objects[block.name.replace(".2/", ".tail/")] = objects.pop(block.name)
+        sites.cuts.clear()
+        sites.wait(2.0)
+        assert not machine.origin_synchronous_term
+
+        # By now the standby would be too far behind for a takeover from an asynchronous backup.
+        sites.wait(20.0)
+        operator = program_for(primary.world, "127.0.0.3:2", sites.standby.world.names, sites.run._rng)
+        sites.run.standby._programs.append(operator)
+        operator.begin(lambda: promote(operator.client))
+
+        assert sites.until(sites.is_open, 10.0)
+        assert machine.epoch.lineage == 0
+        assert sites.leader.process.replica.ledger.lookup_accounts(["only-in-the-tail"]) != [None]
+
+
+async def promote(client: AsyncClient) -> None:
+    """Ask again until the takeover is done, without accepting a loss."""
+    while True:
+        with suppress(NotCommitted, OutcomeUnknown):
+            return await client.take_over(accepts_loss=False, deadline_s=1.0)
+        await asyncio.sleep(RETRY_S)
