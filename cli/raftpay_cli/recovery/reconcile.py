@@ -231,7 +231,7 @@ class _ReconcileArgs:
         if self.waive is not None or self.reason is not None:
             given = {name for name, value in asdict(self).items() if value} - {"yes"}
             if given != {"waive", "reason"}:
-                raise click.UsageError("--waive and --reason need each other, and go only with --yes")
+                raise click.UsageError("--waive and --reason need each other. Leave out the options for comparing")
             return
         if not self.olds:
             raise click.UsageError("Missing option '--old'. If none of the old cluster's data is left, see --waive")
