@@ -143,7 +143,8 @@ def test_a_node_that_dies_by_itself_is_noticed_with_the_end_of_its_log(cluster: 
         cluster.wait_answer("n2")
 
     assert "n2 died by itself (signal SIGABRT)" in str(noticed.value)
-    assert "node started" in str(noticed.value)
+    last_line = cluster.log_path("n2").read_text().splitlines()[-1]
+    assert last_line in str(noticed.value)
     assert cluster.died() == ["n2"]
 
     cluster.start_node("n2")

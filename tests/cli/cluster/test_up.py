@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -211,7 +212,7 @@ def test_a_node_that_dies_by_itself_is_reported_and_a_second_signal_kills_the_ot
         code, last_said = up.end(signal.SIGINT, signal.SIGTERM)
 
     assert "n2 died by itself (signal SIGABRT)" in said
-    assert "node started" in said
+    assert re.search(r"\| \S+Z INFO ", said), "the message quotes the end of the log"
     assert "raftpay local start n2" in said
     assert started.returncode == ExitCode.OK
     assert code == ExitCode.INTERRUPTED
