@@ -1,6 +1,6 @@
 """Finds the data directories of the nodes on this machine and reads their history, even while the nodes run."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -8,9 +8,10 @@ from typing import Final
 from raftpay.admin.discovery import ClusterSurvey
 from raftpay.analytics.sql import DAMAGE_ADVICE
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError
-from raftpay.history.chain import FOLDER, Manifest, segments_in
+from raftpay.history.chain import DERIVED_FOLDER, FOLDER, Manifest, is_catalog, segments_in
 from raftpay.history.chain_reader import ChainReader
-from raftpay.history.columns import SegmentColumns
+from raftpay.history.columns import SegmentColumns, genesis
+from raftpay.history.index.catalog import read_catalog
 from raftpay.history.parquet.store import ParquetStore
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.replay import last_entry, replay
@@ -83,14 +84,32 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     disk = RealDisk(path)
     # Find the newest segment on disk before reading the manifests. In the other order, a segment that a running node
     # seals in between would look like a gap.
-    newest = max(segments_in(f"{FOLDER}/{name}" for name in disk.list(FOLDER)), default=0)
-    manifests = ChainReader(disk, ParquetStore()).manifests(cluster_id)
+    names = [f"{FOLDER}/{name}" for name in disk.list(FOLDER)]
+    newest = next((number for name in reversed(names) for number in segments_in([name])), 0)
+    manifests = list(_cataloged(disk, genesis(cluster_id), set(names)))
+    previous = manifests[-1].digest if manifests else genesis(cluster_id)
+    manifests += ChainReader(disk, ParquetStore()).manifests_after(len(manifests), previous)
     if newest > len(manifests):
         raise CorruptionError(
             f"{path / FOLDER}: segment {len(manifests)} is incomplete, or not the one that the next segment continues, "
             f"although segment {newest} exists. {DAMAGE_ADVICE}"
         )
     return manifests
+
+
+def _cataloged(disk: RealDisk, previous: bytes, present: set[str]) -> Iterator[Manifest]:
+    """Yield the manifests of the oldest segments from the catalogs, which saves opening a file for each segment.
+
+    The first one follows the digest `previous`. They end before a segment with a file that is not `present`.
+    """
+    for name in filter(is_catalog, disk.list(DERIVED_FOLDER)):
+        catalog = read_catalog(disk, f"{DERIVED_FOLDER}/{name}")
+        if catalog is not None and catalog.manifest(0).previous == previous:
+            for manifest in map(catalog.manifest, range(len(catalog.summaries))):
+                if not present.issuperset(manifest.file_names):
+                    return
+                yield manifest
+                previous = manifest.digest
 
 
 def sealed_history(path: Path) -> KnownHistory:
@@ -112,7 +131,13 @@ def known_history(
     cluster_id, _ = read_identity(path)
     for _ in range(_TRIES_MAX):
         made = replay(
-            path, cluster_id, ParquetStore(), sizes, last_index=committed_index, released_index=released_index
+            path,
+            cluster_id,
+            ParquetStore(),
+            sizes,
+            last_index=committed_index,
+            released_index=released_index,
+            is_thorough=False,
         )
         if not made.problems:
             break

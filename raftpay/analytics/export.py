@@ -33,6 +33,7 @@ from raftpay.analytics.export_tables import (
     empty_files,
     ends_before,
     fingerprint,
+    time_after_accounts,
 )
 from raftpay.analytics.sql import DAMAGE_ADVICE
 from raftpay.backup.catalog import list_paged
@@ -191,6 +192,8 @@ _NUMBER_MAX: Final = 10**12 - 1
 _RECORD: Final = re.compile(r"[0-9]{12}\.json")
 # The name of a file without rows, which tells query engines the columns of a table that is still empty.
 _EMPTY: Final = "000000000000-empty.parquet"
+# One segment can open millions of accounts. A step ends after about this many, which bounds the export's memory.
+STEP_ACCOUNTS_MAX: Final = 131_072
 _ELSEWHERE: Final = "Export to a new folder or prefix"
 
 
@@ -260,6 +263,7 @@ def export(
     on_step: Callable[[ExportResult], None] = lambda _: None,
     *,
     internal: bool = True,
+    step_accounts_max: int = STEP_ACCOUNTS_MAX,
 ) -> ExportResult:
     """Export the rows with timestamps below `until_ns` that are not yet in `store`.
 
@@ -268,7 +272,7 @@ def export(
 
     Raises Rejected if the store contains anything but this ledger's export. May also raise ConfigError or StorageError.
     """
-    run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal))
+    run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal), step_accounts_max)
     step = _newest_step(store)
     if step is None or run.has_rows_of(step):
         check_put_new(store)
@@ -288,8 +292,8 @@ def export(
 class _Run:
     """Does the work of one `export` call, with only one segment in memory at a time."""
 
-    def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout) -> None:
-        self._layout = layout
+    def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout, accounts_max: int) -> None:
+        self._layout, self._accounts_max = layout, accounts_max
         self._source, self._store, self.exported = source, store, ExportResult()
         self._held: SegmentColumns | None = None
 
@@ -346,6 +350,8 @@ class _Run:
         # Skip the segments that have no rows or accounts left to export, such as one with only refused transfers.
         while (row, account) == _ends(segment) and segment.number < source.last_segment:
             segment = self._segment(segment.number + 1)
+        if account + self._accounts_max < _ends(segment)[1]:
+            until_ns = min(until_ns, time_after_accounts(segment, account + self._accounts_max))
         rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
         until_ns = max(reached_ns, min(until_ns, segment.time + 1, source.until))
         if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):

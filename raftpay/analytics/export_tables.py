@@ -10,7 +10,7 @@ that a later row could change are left out. New columns must go at the end.
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, timedelta
 from importlib import import_module
 from pathlib import Path
@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import numpy as np
 
-from raftpay.analytics.sql import configure_connection, load_recent
+from raftpay.analytics.sql import configure_connection, load_recent, part_of
 from raftpay.analytics.sql_views import CARD_COLUMNS, MARKED_ACCOUNTS, views
 from raftpay.errors import StorageError
-from raftpay.history.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns
+from raftpay.history.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns, pieces_of
 from raftpay.history.parquet.store import memory_file, quoted
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.row import NOTE
@@ -107,6 +107,12 @@ def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
     return _end(transfers, times, time), _end(accounts, accounts.numbers["created_at"], time)
 
 
+def time_after_accounts(segment: SegmentColumns, end: int) -> int:
+    """Return the earliest time that is later than the opening of all the segment's accounts before number `end`."""
+    accounts = segment.tables[ACCOUNTS.name]
+    return int(accounts.numbers["created_at"][: end - accounts.first].max()) + 1
+
+
 def _end(columns: TableColumns, times: Numbers, time: int) -> int:
     late = np.flatnonzero(times > time - 1)
     return columns.first + int(late[0]) if len(late) else columns.last
@@ -124,7 +130,10 @@ def fingerprint(segment: SegmentColumns, *, rows_end: int, accounts_end: int) ->
         (segment.tables[ACCOUNTS.name], accounts_end, ("created_at",)),
     ):
         count = end - columns.first
-        found.update(f"{columns.first} {' '.join(columns.texts['id'][:count])}\n".encode())
+        found.update(f"{columns.first} ".encode())
+        for place, ids in enumerate(pieces_of(columns.texts["id"][:count])):
+            found.update(f"{' ' if place else ''}{' '.join(ids)}".encode())
+        found.update(b"\n")
         for name in names:
             found.update(columns.numbers[name][:count].astype("<i8").tobytes())
     return found.hexdigest()
@@ -144,8 +153,10 @@ def day_files(
     `ids` and `currencies` are those of all accounts in the ledger, indexed by account number.
     """
     if rows or accounts:
+        opened = part_of(segment.tables[ACCOUNTS.name], accounts)
+        segment = replace(segment, tables=segment.tables | {ACCOUNTS.name: opened})
         with _loaded([segment]) as connection:
-            _load_older_accounts(connection, segment, ids, currencies)
+            _load_other_accounts(connection, segment, ids, currencies)
             for update in _REAL_TIMES if layout.version > 1 else ():
                 connection.execute(update)
             for table in EXPORTED_TABLES:
@@ -182,7 +193,7 @@ def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"
             # where it happens to have no NULL, so the files of one table would get different schemas.
             configure_connection(connection, "statistics_propagation")
             load_recent(connection, segments)
-            for view in views(Path(), ()):
+            for view in views():
                 connection.execute(view)
             yield connection
     except duckdb.Error as error:
@@ -190,17 +201,17 @@ def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"
         raise StorageError(f"{what} cannot be written as Parquet: {error}") from error
 
 
-def _load_older_accounts(
+def _load_other_accounts(
     connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
 ) -> None:
-    """Insert into DuckDB the id and currency of each account that this segment uses but an earlier one opened."""
-    named = segment.moves.accounts
-    older = named[named < segment.tables[ACCOUNTS.name].first].tolist()
-    if older:
+    """Insert into DuckDB the id and currency of each account that the segment's rows use but that it does not have."""
+    named, opened = segment.moves.accounts, segment.tables[ACCOUNTS.name]
+    others = named[(named < opened.first) | (named >= opened.last)].tolist()
+    if others:
         texts = {"id": ids, "currency": currencies}
-        columns = {name: np.array([cells[row] for row in older], np.object_) for name, cells in texts.items()}
-        connection.register("older", {"row": np.array(older, np.int64), **columns})
-        connection.execute("INSERT INTO recent_accounts BY NAME SELECT * FROM older")
+        columns = {name: np.array([cells[row] for row in others], np.object_) for name, cells in texts.items()}
+        connection.register("others", {"row": np.array(others, np.int64), **columns})
+        connection.execute("INSERT INTO recent_accounts BY NAME SELECT * FROM others")
 
 
 def _by_day(connection: "DuckDBPyConnection", table: str) -> Iterator[DayFile]:

@@ -1,7 +1,7 @@
 """Runs read-only SQL queries over the ledger's whole history, on disk and in memory, for `raftpay sql`.
 
 DuckDB reads the segments' Parquet files in place. That is safe beside a running node, because these files never change.
-DuckDB is denied all other files and the network.
+DuckDB is denied all other files and the network. It gets only the files of the views that the query names.
 
 It could still overwrite the Parquet files, for instance by a COPY inside a WITH. So each query's syntax tree is checked
 first, and may contain only the kinds of node and the table functions listed here.
@@ -10,19 +10,25 @@ first, and may contain only the kinds of node and the table functions listed her
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here, and all of it only reads)
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+import re
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib import import_module
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import numpy as np
+
 from raftpay.analytics.sql_times import in_utc
-from raftpay.analytics.sql_views import VIEWS, segments_view, views
+from raftpay.analytics.sql_views import VIEWS, files_by_format, table_view, tables_read_by, views
 from raftpay.errors import CorruptionError, QueryError
 from raftpay.history.chain import Manifest
-from raftpay.history.columns import TABLES, SegmentColumns
+from raftpay.history.columns import TABLES, SegmentColumns, TableColumns, TableSchema
 from raftpay.history.parquet.store import column_types, quoted, rows_of
 
 if TYPE_CHECKING:
@@ -33,8 +39,13 @@ DAMAGE_ADVICE: Final = (
     "until then, ask another node"
 )
 _HINT: Final = f"\nThere are {', '.join(VIEWS)}; `DESCRIBE transfers` names columns"
-_MEMORY_MAX: Final = "2GB"
+_MEMORY_HINT: Final = "\nAllow more memory with --memory, or set TMPDIR to a folder with more free space"
+MEMORY_BYTES: Final = 2 * 10**9
+# Any word in a query's syntax tree counts as the name of a view. A word that is something else only costs time.
+_WORD: Final = re.compile(r"\w+")
 _FETCHED_ROWS: Final = 1024
+# Rows in memory are passed to DuckDB this many at a time, because each text becomes a Python object on the way.
+_LOADED_ROWS: Final = 32_768
 _INTERRUPTED_EVERY_S: Final = 0.05
 
 # A query may contain only these kinds of syntax node, and may call only these table functions.
@@ -53,36 +64,96 @@ class SqlResult:
     rows: Iterator[tuple[Value, ...]]
 
 
-def run_sql(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[SegmentColumns] = ()) -> SqlResult:
+def run_sql(
+    root: Path,
+    manifests: Sequence[Manifest],
+    query: str,
+    recent: Sequence[SegmentColumns] = (),
+    *,
+    memory_bytes: int = MEMORY_BYTES,
+) -> SqlResult:
     """Run an SQL query over the sealed segments in the data directory `root` and the `recent` rows in memory.
+
+    What does not fit into `memory_bytes` goes to a private temporary folder, which is removed after the last row.
 
     Raises QueryError if the query cannot be answered; the message has DuckDB's report, or says what is allowed. Raises
     CorruptionError if a segment's file cannot be read.
     """
-    duckdb = import_module("duckdb")
-    connection: DuckDBPyConnection = duckdb.connect(
-        ":memory:", config={"memory_limit": _MEMORY_MAX, "temp_directory": "", "autoinstall_known_extensions": False}
+    files: list[str] = []
+    with ExitStack() as opened:
+        try:
+            # The query is parsed without access to any file, because DuckDB 1.4.0 reads files while it parses IMPORT
+            # DATABASE.
+            with closing(_connect((), {"temp_directory": ""})) as parser:
+                tree = _parsed(parser, query)
+            names = set(_WORD.findall(json.dumps(tree).lower()))
+            groups = [(table, files_by_format(root, manifests, table)) for table in tables_read_by(names)]
+            files += (file for _, of_table in groups for group in of_table for file in group)
+            limits = {"memory_limit": f"{memory_bytes}B", **_spill_settings(opened)}
+            connection = opened.enter_context(closing(_connect(files, limits)))
+            load_recent(connection, recent, [table for table, _ in groups])
+            _load_segments(connection, manifests if "segments" in names else ())
+            # `in_utc` needs the query's plan as JSON, which DuckDB 2.0 cannot give for Parquet scans. So the files are
+            # added afterwards. The column types are the same either way.
+            for view in views():
+                connection.execute(view)
+            exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
+            for table, of_table in groups:
+                connection.execute(table_view(table, of_table))
+            answer = _interruptible(connection, lambda: _answer(connection, exact, files))
+        except import_module("duckdb").Error as error:
+            raise _explained(error, files, _HINT) from error
+        rows = _then_close(answer.rows, opened.pop_all())
+        next(rows)
+        return SqlResult(answer.columns, rows)
+
+
+def _connect(files: Sequence[str], settings: Mapping[str, str]) -> "DuckDBPyConnection":
+    """Open a database in memory that can read only these files, and whose settings no query can change."""
+    connection: DuckDBPyConnection = import_module("duckdb").connect(
+        ":memory:", config={**settings, "autoinstall_known_extensions": False}
     )
-    files = [str(root / name) for manifest in manifests for name in manifest.file_names]
+    configure_connection(connection)
+    connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
+    connection.execute("SET enable_external_access = false")
+    connection.execute("SET lock_configuration = true")
+    return connection
+
+
+def _spill_settings(opened: ExitStack) -> dict[str, str]:
+    """Create a temporary folder that `opened` removes, and return the settings that let DuckDB spill into it.
+
+    DuckDB gets at most half of the free space, because a node may keep its journal on the same disk.
+    """
     try:
-        configure_connection(connection)
-        # Restrict DuckDB to these files, and lock that setting. This must happen before the query is parsed, because
-        # DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
-        connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
-        connection.execute("SET enable_external_access = false")
-        connection.execute("SET lock_configuration = true")
-        tree = _parsed(connection, query)
-        load_recent(connection, recent)
-        # `in_utc` needs the query's plan as JSON, which DuckDB 2.0 cannot give for Parquet scans. So the views are
-        # first created without the files, and are replaced afterwards. The column types are the same either way.
-        for view in (*views(root, ()), segments_view(manifests)):
-            connection.execute(view)
-        exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
-        for view in views(root, manifests):
-            connection.execute(view)
-        return _interruptible(connection, lambda: _answer(connection, exact, files))
-    except duckdb.Error as error:
-        raise _explained(error, files, _HINT) from error
+        folder = opened.enter_context(TemporaryDirectory(prefix="raftpay-sql-"))
+    except OSError:
+        # A container may have no writable folder. Queries that fit into memory must still work there.
+        return {"temp_directory": ""}
+    return {"temp_directory": folder, "max_temp_directory_size": f"{shutil.disk_usage(folder).free // 2}B"}
+
+
+def _then_close(rows: Iterator[tuple[Value, ...]], opened: ExitStack) -> Iterator[tuple[Value, ...]]:
+    """Yield an empty row and then `rows`. After the empty row, `opened` is closed even if no more rows are read."""
+    with opened:
+        yield ()
+        yield from rows
+
+
+def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifest]) -> None:
+    """Create the table `segments`, with a row for each manifest."""
+    numbers = ("number", "first_row", "rows", "failed", "accounts", "time")
+    lines = [
+        (one.number, one.rows.first, one.rows.count, one.failed.count, one.accounts.count, one.time)
+        for one in manifests
+    ]
+    columns = dict(zip(numbers, np.array(lines, np.int64).reshape(-1, len(numbers)).T.copy(), strict=True))
+    connection.register("rows_to_load", columns | {"digest": np.array([one.digest.hex() for one in manifests], object)})
+    connection.execute(
+        "CREATE TABLE segments AS SELECT * REPLACE (make_timestamp_ns(time) AS time, digest::VARCHAR AS digest) "
+        "FROM rows_to_load"
+    )
+    connection.unregister("rows_to_load")
 
 
 def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
@@ -130,15 +201,26 @@ def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> No
     connection.execute(f"SET disabled_optimizers = {quoted(wrong)}")
 
 
-def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) -> None:
-    """Create the DuckDB tables `recent_…`, and fill them with the segments `recent`, which exist only in memory."""
+def load_recent(
+    connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns], filled: Sequence[TableSchema] = TABLES
+) -> None:
+    """Create the DuckDB tables `recent_…`, and copy the tables `filled` of the segments `recent` into them."""
     for table in TABLES:
         columns = ", ".join(("row BIGINT", *(f"{name} {kind}" for name, kind in column_types(table).items())))
         connection.execute(f"CREATE TABLE recent_{table.name} ({columns})")
-        for segment in recent:
-            connection.register("rows_to_load", rows_of(segment.tables[table.name]))
-            connection.execute(f"INSERT INTO recent_{table.name} BY NAME SELECT * FROM rows_to_load")
-            connection.unregister("rows_to_load")
+        for cells in (segment.tables[table.name] for segment in recent if table in filled):
+            for first in range(cells.first, cells.last, _LOADED_ROWS):
+                connection.register("rows_to_load", rows_of(part_of(cells, range(first, first + _LOADED_ROWS))))
+                connection.execute(f"INSERT INTO recent_{table.name} BY NAME SELECT * FROM rows_to_load")
+                connection.unregister("rows_to_load")
+
+
+def part_of(columns: TableColumns, rows: range) -> TableColumns:
+    """Return the rows with these numbers, which must not begin before the table's first row."""
+    part = slice(rows.start - columns.first, rows.stop - columns.first)
+    texts = {name: cells[part] for name, cells in columns.texts.items()}
+    numbers = {name: cells[part] for name, cells in columns.numbers.items()}
+    return TableColumns(columns.table, rows.start, texts, numbers)
 
 
 def _interruptible(connection: "DuckDBPyConnection", work: Callable[[], Result]) -> Result:
@@ -161,6 +243,9 @@ def _explained(error: Exception, files: Sequence[str], hint: str = "") -> QueryE
     first = str(error).partition("\n")[0]
     if any(file in first for file in files):
         return CorruptionError(f"sealed history cannot be read: {first}. {DAMAGE_ADVICE}")
+    if first.startswith("Out of Memory"):
+        # The later lines recommend settings, which a query cannot change here.
+        return QueryError(f"{first}{_MEMORY_HINT}")
     if "TIMESTAMP_NS" in first and "WITH TIME ZONE" in first:
         hint = "\nThe ledger's times are in UTC without a zone: add ::TIMESTAMP to the value that has one"
     return QueryError(f"{error}{hint}")

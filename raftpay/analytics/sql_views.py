@@ -5,14 +5,14 @@ New columns must go last, so that `SELECT *` keeps its order. Segments of older 
 
 # ruff: noqa: S608  (only names of columns and of our own files are put into SQL here)
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
 from raftpay.history.chain import Manifest, file_name
-from raftpay.history.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS
-from raftpay.history.parquet.store import quoted
+from raftpay.history.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS, TableSchema
+from raftpay.history.parquet.store import column_types, quoted
 from raftpay.ledger.audit import SUBJECT_KEY, SubjectKind
 from raftpay.ledger.internal_accounts import MARK_PREFIX, PREFIXES
 from raftpay.ledger.legacy_audit_text import SUBJECT_SQL
@@ -78,18 +78,41 @@ _IS_INTERNAL: Final = " OR ".join(
 MARKED_ACCOUNTS: Final = f"(SELECT *, {_IS_INTERNAL} AS is_internal FROM all_accounts)"
 
 
-def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
-    for table in TABLES:
-        files = [
-            quoted(str(root / file_name(manifest, table.name)))
-            for manifest in manifests
-            if table.name in manifest.tables
-        ]
-        # union_by_name lets old and new files differ in their columns and integer widths. Hive partitioning is off, so
-        # that a folder named like env=prod does not become a column.
-        options = "union_by_name = true, hive_partitioning = false"
-        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL BY NAME " if files else ""
-        yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
+def tables_read_by(names: Collection[str]) -> list[TableSchema]:
+    """Return the stored tables that a query may read, given the `names` that occur in it, in lower case."""
+    behind = dict.fromkeys(VIEWS, (TRANSFERS, ACCOUNTS)) | {"failed": (FAILED,), "segments": ()}
+    behind |= {f"{source}_{table.name}": (table,) for table in TABLES for source in ("all", "recent")}
+    return [table for table in TABLES if any(table in behind.get(name, ()) for name in names)]
+
+
+def files_by_format(root: Path, manifests: Sequence[Manifest], table: TableSchema) -> list[list[str]]:
+    """Return the paths of a table's files, in groups that one scan can read with the columns of its first file.
+
+    Early releases stored the column `link` in 32 bits, so the segments with larger row numbers form their own groups.
+    """
+    groups: dict[tuple[int, bool], list[str]] = {}
+    for manifest in manifests:
+        if table.name in manifest.tables:
+            kind = manifest.version, manifest.rows.last > 2**31
+            groups.setdefault(kind, []).append(f"{root}/{file_name(manifest, table.name)}")
+    return list(groups.values())
+
+
+def table_view(table: TableSchema, groups: Sequence[Sequence[str]] = ()) -> str:
+    """Return the SQL of the view `all_…`, which has a table's rows from these groups of files and from memory.
+
+    The view has the same columns with any files, so it can be replaced underneath the other views.
+    """
+    # DuckDB's option union_by_name could read all files in one scan, but it opens each of them whenever the view is
+    # used. Hive partitioning is off, so that a folder named like env=prod does not become a column.
+    sources = [f"read_parquet([{', '.join(map(quoted, files))}], hive_partitioning = false)" for files in groups]
+    rows = " UNION ALL BY NAME ".join(f"SELECT * FROM {source}" for source in (*sources, f"recent_{table.name}"))
+    return f"CREATE OR REPLACE VIEW all_{table.name} AS SELECT row, {', '.join(column_types(table))} FROM ({rows})"
+
+
+def views() -> Iterator[str]:
+    """Yield the SQL that creates the views over the tables `recent_…`. Use `table_view` to add the sealed files."""
+    yield from map(table_view, TABLES)
     assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
     yield (
         f"CREATE OR REPLACE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, "
@@ -234,17 +257,3 @@ def _side(side: str, other: str) -> str:
         f"{other}_account AS other_account, amount, {change} AS change, currency, code, reference, timestamp, time, "
         f"{balances}, caller, metadata, transaction_id, is_internal, value_date, is_forced FROM transfers"
     )
-
-
-def segments_view(manifests: Sequence[Manifest]) -> str:
-    names = "number, first_row, rows, failed, accounts, time, digest"
-    if not manifests:
-        nulls = ", ".join(f"NULL AS {name}" for name in names.split(", "))
-        return f"CREATE VIEW segments AS SELECT {nulls} WHERE false"
-    lines = [
-        f"({manifest.number}, {manifest.rows.first}, {manifest.rows.count}, "
-        f"{manifest.failed.count}, {manifest.accounts.count}, "
-        f"make_timestamp_ns({manifest.time}), '{manifest.digest.hex()}')"
-        for manifest in manifests
-    ]
-    return f"CREATE VIEW segments AS SELECT * FROM (VALUES {', '.join(lines)}) AS s({names})"

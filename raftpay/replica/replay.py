@@ -117,10 +117,12 @@ def replay(
     common_index: int = 0,
     last_index: int | None = None,
     released_index: int | None = None,
+    is_thorough: bool = True,
 ) -> ReplayResult:
     """Open a data directory in memory as a starting node would, and apply its journal up to `last_index`.
 
-    If `released_index` is given, later entries are applied only while the backup is not synchronous.
+    If `released_index` is given, later entries are applied only while the backup is not synchronous. Without
+    `is_thorough`, the files of old segments are neither opened nor compared with those that the snapshots list.
 
     The state digest is taken after the entry at `common_index`. Problems are listed in the result, not raised. If a
     node is writing to the directory, the replay may see an inconsistent state and should be repeated.
@@ -129,9 +131,11 @@ def replay(
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
     with ExitStack() as opened:
         try:
-            parts = ReplicaParts(archive=partial(Archive.open, store=store, is_thorough=True))
+            parts = ReplicaParts(archive=partial(Archive.open, store=store, is_thorough=is_thorough))
             replica = Replica.open(OverlayDisk(path), options, parts)
             opened.callback(replica.close)
+            if is_thorough:
+                made.problems += _different_files(replica.archive, replica.snapshots)
             _apply_all(replica, made, last_index, common_index, released_index)
             made.ledger = replica.ledger
         except RaftpayError as error:
@@ -144,7 +148,6 @@ def _apply_all(
 ) -> None:
     journal, snapshots = replica.journal, replica.snapshots
     made.problems += [reason for _, reason in snapshots.damaged]
-    made.problems += _different_files(replica.archive, snapshots)
     made.first_index = journal.first_index
     made.snapshot_index = 0 if snapshots.newest is None else snapshots.newest.index
     made.committed_index = max(made.snapshot_index, journal.committed_index)

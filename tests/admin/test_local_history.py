@@ -10,10 +10,13 @@ from click.testing import CliRunner, Result
 from raftpay.admin.discovery import ClusterSurvey, SurveyedNode
 from raftpay.admin.local_history import KnownHistory, data_directory, known_history
 from raftpay.analytics.sql import run_sql
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, CorruptionError
+from raftpay.history.archive import Archive
+from raftpay.history.chain_reader import ChainReader
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.replay import replay
 from raftpay.storage.directory import DataDirectory, read_identity
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Journal
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -43,6 +46,22 @@ def test_all_that_lies_in_a_data_directory_is_seen(tmp_path: Path) -> None:
     assert history.recent_rows > 0
     assert len(found) == made.ledger.transfer_count
     assert None not in made.ledger.lookup_transfers(found[-20:])
+
+
+def test_old_segments_are_known_from_their_catalog_but_must_still_exist(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Archive, "list_segments", 2)
+    path = node(tmp_path / "n1")
+    manifests = ChainReader(RealDisk(path), STORE).manifests(CLUSTER)
+    first = sorted(path.glob("*/00000000-*.parquet"))
+    for file in (*first, *path.glob("*/00000000-*.lookup")):
+        file.write_bytes(b"not read")
+
+    assert known_history(path, None, SIZES).manifests == manifests
+    first[0].unlink()
+    with pytest.raises(CorruptionError):
+        known_history(path, None, SIZES)
 
 
 def test_what_is_not_committed_is_left_out(tmp_path: Path) -> None:

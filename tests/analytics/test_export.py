@@ -120,6 +120,16 @@ def test_rows_have_names_real_times_maps_and_their_day(whole):
     assert len(accounts) == ledger_after().account_count
 
 
+def test_a_segment_with_many_accounts_is_exported_in_several_steps(path, whole, out):
+    with node_source(path, None, SIZES) as source:
+        export(source, open_target(str(out)), step_accounts_max=1)
+
+    steps = [json.loads(file.read_bytes()) for file in out.glob("_steps/*")]
+    assert max(end - first for first, end in (step["accounts"] for step in steps)) == 1
+    assert content(out) == content(whole)
+    assert exported(path, out).files == 0
+
+
 def test_runs_up_to_later_moments_add_up_to_the_whole_and_change_no_file(path, whole, out):
     before = {}
     # Before the ledger, before an account, between two changes of one, and in the middle of a batch.

@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from operator import sub
 from pathlib import Path
@@ -14,7 +15,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.analytics.sql import run_sql
-from raftpay.errors import QueryError
+from raftpay.analytics.sql_views import VIEWS
+from raftpay.errors import CorruptionError, QueryError
 from raftpay.history.archive import Archive
 from raftpay.history.chain_reader import ChainReader
 from raftpay.ledger import CreateTransferResult
@@ -238,6 +240,53 @@ def test_no_other_file_can_be_read(sealed: Sealed, tmp_path: Path) -> None:
     for query in reading_elsewhere(secret):
         with pytest.raises(QueryError):
             sealed.ask(query)
+
+
+def test_a_query_opens_only_the_files_of_the_views_that_it_names(tmp_path: Path) -> None:
+    sealed = Sealed(tmp_path / "n1")
+    manifests = ChainReader(RealDisk(sealed.path), STORE).manifests(CLUSTER)
+
+    def ask(query: str) -> list[tuple[Any, ...]]:
+        return list(run_sql(sealed.path, manifests, query).rows)
+
+    for file in sealed.path.glob("archive/0000000[12]-*-transfers.parquet"):
+        file.write_bytes(b"damaged")
+    assert ask("DESCRIBE transfers"), "only the first file of each format is opened before rows are read"
+    for file in sealed.path.glob("archive/*-accounts.parquet"):
+        file.unlink()
+
+    assert ask("SELECT 1") == [(1,)]
+    assert ask('SELECT (SELECT count(*) FROM main."Failed"), count(*) FROM SEGMENTS') == [(6, 3)]
+    for view in sorted({*VIEWS, "all_accounts", "all_transfers"} - {"failed", "segments"}):
+        with pytest.raises(CorruptionError):
+            ask(f"FROM {view.upper()}")
+
+
+def test_a_query_that_exceeds_its_memory_spills_and_leaves_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    query = "SELECT range, repeat('x', 400) || range FROM range(400000) ORDER BY hash(range)"
+
+    rows = run_sql(tmp_path, [], query, memory_bytes=128 * 10**6).rows
+    next(rows)
+    (folder,) = tmp_path.iterdir()
+    assert any(folder.iterdir())
+    assert folder.stat().st_mode & 0o077 == 0
+    del rows
+
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_command_says_how_to_get_more_memory(sealed: Sealed) -> None:
+    query = ("sql", "SELECT len(list(range)) FROM range(30000000)", "--data", str(sealed.path))
+
+    too_little = raftpay(*query, "--memory", "64MB")
+    unclear = raftpay(*query, "--memory", "8")
+
+    assert (too_little.exit_code, unclear.exit_code) == (2, 2)
+    assert "Allow more memory with --memory" in too_little.stderr
+    assert "found '8', expected a size" in unclear.stderr
 
 
 def test_a_mistake_is_explained(sealed: Sealed) -> None:

@@ -2,6 +2,7 @@
 
 import datetime
 import decimal
+import re
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
@@ -12,7 +13,7 @@ from rich.table import Table
 
 from raftpay.admin.local_history import KnownHistory, data_directory, known_history, sealed_history
 from raftpay.admin.probe import TIMEOUT_S
-from raftpay.analytics.sql import SqlResult, run_sql
+from raftpay.analytics.sql import MEMORY_BYTES, SqlResult, run_sql
 from raftpay.client.live_ledger import staleness_warning
 from raftpay.errors import QueryError
 from raftpay.protocol import NodeStatus
@@ -24,6 +25,18 @@ from raftpay_cli.settings import CliSettings
 # A text table is limited to this many rows. Each row takes 20 KB and some milliseconds to lay out, and this command
 # shares its machine with a node.
 _TABLE_ROWS_MAX: Final = 1_000
+_SIZE: Final = re.compile(r"([0-9]{1,6}(?:\.[0-9]+)?) ?([MG])(I?)B?")
+_UNITS: Final = {"M": 10**6, "G": 10**9, "MI": 2**20, "GI": 2**30}
+# With less memory than this, DuckDB fails on almost any query over sealed history.
+_MEMORY_BYTES_MIN: Final = 64 * 10**6
+
+
+def _parse_size(_context: click.Context, _option: click.Parameter, text: str) -> int:
+    found = _SIZE.fullmatch(text.upper())
+    size_bytes = int(float(found[1]) * _UNITS[found[2] + found[3]]) if found else 0
+    if size_bytes < _MEMORY_BYTES_MIN:
+        raise click.BadParameter(f"found {text!r}, expected a size of at least 64MB, such as 500MB or 8GB")
+    return size_bytes
 
 
 @click.command(cls=CliCommand)
@@ -42,9 +55,26 @@ _TABLE_ROWS_MAX: Final = 1_000
     is_flag=True,
     help="Only sealed rows: faster on large ledgers, but recent transfers are missing.",
 )
+@click.option(
+    "--memory",
+    "memory_bytes",
+    default=f"{MEMORY_BYTES // _UNITS['G']}GB",
+    show_default=True,
+    metavar="SIZE",
+    callback=_parse_size,
+    help="The memory for the query, besides the ledger's own. What does not fit goes to $TMPDIR.",
+)
 @format_option
 @pass_settings
-def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, sealed: bool, is_csv: bool) -> int:
+def sql(
+    settings: CliSettings,
+    query: str,
+    node: str | None,
+    data: Path | None,
+    sealed: bool,
+    memory_bytes: int,
+    is_csv: bool,
+) -> int:
     """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
     The views are transfers, postings (each transfer once for each of its accounts), transactions, accounts (with
@@ -71,7 +101,7 @@ def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, 
         data, leader = data_directory(view, settings.data_directories(), node), view.leader
     committed, released = (None, 0) if leader is None else (leader.commit_index, leader.applied_index)
     history = sealed_history(data) if sealed else known_history(data, committed, released_index=released)
-    answer = run_sql(data.resolve(), history.manifests, query, history.recent)
+    answer = run_sql(data.resolve(), history.manifests, query, history.recent, memory_bytes=memory_bytes)
     if is_csv:
         emit_csv(answer.columns, (map(_csv_value, row) for row in answer.rows))
     else:
