@@ -16,16 +16,19 @@ the same entries a moment later, so readers list only the part of the tail that 
 """
 
 import hashlib
+import heapq
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
-from typing import Final
+from pathlib import Path
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
 
+from raftpay.backup.stores.bucket import PAGE_NAMES as PAGE_NAMES
 from raftpay.backup.stores.store import ObjectStore
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.raft.log import REGULAR
@@ -33,15 +36,17 @@ from raftpay.storage.journal import Entry, Journal
 
 # This placeholder is used when a log's chain hash cannot be computed, because its last command is not available.
 UNKNOWN_LINK: Final = "0" * 16
-# One S3 list request returns at most this many names.
-PAGE_NAMES: Final = 1000
 _NUMBER: Final = "([0-9]{20})"
 _LINK: Final = "([0-9a-f]{16})"
 _CHAINED: Final = re.compile(f"[0-9/]+/{_NUMBER}-{_NUMBER}-{_NUMBER}-{_LINK}-{_LINK}-[0-9a-f]{{64}}")
 _UNCHAINED: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64}}")
 _LOOK_BACK_MIN: Final = 64
+# A pass over the whole log keeps this many blocks in memory. A year of backups can have sixty million.
+_BLOCKS_AT_ONCE: Final = 10_000
 # Every format 1 block has fewer entries than this, so a search for an entry's block need not start further back.
 _OVERLAP_MAX: Final = 65_536
+# Every block has fewer entries than this, so a search for an entry's block need not go on any further.
+_BLOCK_ENTRIES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +156,22 @@ class BackupLog:
         old = self._unchained_around(index, _OVERLAP_MAX if is_enough else index)
         return sort_blocks([*new, *islice((block for block in old if block.last >= index), limit)])
 
+    def between(self, index: int, last: int) -> list[LogBlock]:
+        """Return `since(index)` with the tail, but stop listing soon after the blocks have reached entry `last`."""
+        limit = PAGE_NAMES
+        while len(blocks := self.since(index, limit)) >= limit:
+            end = reach_of(blocks, index)
+            if end >= last or blocks[limit - 1].last > end + _BLOCK_ENTRIES_MAX:
+                return blocks
+            limit *= 4
+        return blocks if reach_of(blocks, index) >= last else self.with_tail(blocks, index)
+
+    def pages(self) -> Iterator[list[LogBlock]]:
+        """Yield all blocks outside the tail in sorted lists of limited length, beginning with the oldest."""
+        blocks = heapq.merge(self.unchained(0), self.chained(0), key=lambda block: block.last)
+        while page := sort_blocks(islice(blocks, _BLOCKS_AT_ONCE)):
+            yield page
+
     def _unchained_around(self, index: int, distance_max: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks, starting early enough to include a block that contains entry `index`."""
         if self._store.list(self._unchained, limit=1):
@@ -180,13 +201,11 @@ class BackupLog:
 
 
 def list_paged(store: ObjectStore, folder: str, after: str = "", page: int = PAGE_NAMES) -> Iterator[tuple[str, int]]:
-    """Yield the name and size of each object in a folder, fetched in pages. `page` is the size of the first page."""
-    while True:
-        found = store.list(folder, after=after, limit=page)
-        yield from found.items()
-        if len(found) < page:
-            return
-        after, page = next(reversed(found)), min(PAGE_NAMES, 16 * page)
+    """Yield the name and size of each object in a folder. Only `page` are listed unless the caller takes more."""
+    found = store.list(folder, after=after, limit=page)
+    yield from found.items()
+    if len(found) == page:
+        yield from store.scan(folder, after=next(reversed(found)))
 
 
 def sort_blocks(blocks: Iterable[LogBlock]) -> list[LogBlock]:
@@ -227,6 +246,17 @@ def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[in
             found.append((index + 1, block.first - 1))
         index = max(index, block.last)
     return [*found, (index + 1, last)] if last > index else found
+
+
+def joined(blocks: Iterable[LogBlock]) -> list[LogBlock]:
+    """Return one nameless block for each unbroken run of entries in these sorted blocks."""
+    runs: list[list[int]] = []
+    for block in blocks:
+        if runs and block.first <= runs[-1][1] + 1:
+            runs[-1][1] = max(runs[-1][1], block.last)
+        else:
+            runs.append([block.first, block.last])
+    return [LogBlock(first, last, 0, "") for first, last in runs]
 
 
 def last_fork(blocks: Iterable[LogBlock]) -> int:
@@ -314,6 +344,11 @@ def states_prefix(cluster_id: str, bootstrap_id: int) -> str:
     return f"v.{cluster_id}.{bootstrap_id:x}."
 
 
+def state_index(name: str) -> int:
+    """Return the log index of a saved state of format 2, parsed from its object name."""
+    return _INDEX_MAX - int(name.rpartition(".")[2].partition("-")[0])
+
+
 @dataclass(frozen=True, slots=True)
 class RestoreRecipe:
     """Describes how to rebuild the ledger after entry `index` from a snapshot and the log blocks that follow it."""
@@ -329,13 +364,28 @@ class RestoreRecipe:
     # A fallback for a damaged snapshot: it returns a recipe for the same ledger that starts from an older snapshot, or
     # raises Rejected if the log has a gap after that one. None if this recipe starts from an empty ledger.
     older: "Callable[[], RestoreRecipe] | None" = None
-    # All blocks of the backup, sorted by first entry, among which to find a replacement for a damaged block.
+    # Further blocks of the backup, sorted by first entry, among which to find a replacement for a damaged block.
     spares: Sequence[LogBlock] = ()
+    # If this is set, the rebuild ends before the entry that makes a transfer, which must come by entry `index`. It
+    # holds the transfer's id, and the error message in case there is no such entry.
+    before: tuple[str, str] | None = None
+    # A folder with files that have been downloaded and verified already, each named by its SHA-256 in hex.
+    downloads: Path | None = None
 
     @property
     def first(self) -> int:
         """Return the index of the first log entry to apply after the snapshot."""
         return 1 if self.snapshot is None else self.snapshot.index + 1
+
+
+class EarlierHistory(Protocol):
+    """Loads older parts of one cluster's backup on demand. All methods raise StorageError."""
+
+    def part(self, start_max: int, last: int) -> "BackupHistory":
+        """Load the states and blocks from the newest snapshot at or before `start_max` up to entry `last`."""
+
+    def oldest_states(self) -> list[SavedState]:
+        """Load a few of the oldest saved states."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,8 +400,8 @@ class BackupHistory:
     successor: int = 0
     # One error message for each of this cluster's saved states that could not be read.
     damage: Sequence[str] = ()
-    # Loads the complete history if this object has only what the newest ledger needs. Otherwise it is None.
-    whole: "Callable[[], BackupHistory] | None" = None
+    # Loads older parts if this object has only what the newest ledger needs. Otherwise it is None.
+    earlier: EarlierHistory | None = None
 
     @property
     def snapshots(self) -> list[SnapshotObject]:
@@ -361,7 +411,9 @@ class BackupHistory:
 
     @property
     def first_ns(self) -> int:
-        return min((state.taken_ns for state in self.states), default=self.last_ns)
+        """Return the time of the oldest saved state. This may read the store."""
+        oldest = () if self.earlier is None else self.earlier.oldest_states()
+        return min((state.taken_ns for state in (*oldest, *self.states)), default=self.last_ns)
 
     @property
     def last_ns(self) -> int:
@@ -378,11 +430,6 @@ class BackupHistory:
         return max([self.reach(newest).index, *(state.index for state in self.states)])
 
     @property
-    def gaps(self) -> list[tuple[int, int]]:
-        """Return the first and last index of each range of entries that is missing after the oldest snapshot."""
-        return gaps(self.blocks, min((state.start for state in self.states), default=0))
-
-    @property
     def cut_off(self) -> str:
         """Return a message if a gap in the log makes later entries impossible to restore. Otherwise return ""."""
         end, last = self.end, max((block.last for block in self.blocks), default=0)
@@ -395,6 +442,16 @@ class BackupHistory:
         states = {state.index: state for state in self.states}
         return RestoreRecipe(self.cluster_id, self.bootstrap_id, index, snapshot, chain, states, spares=self.blocks)
 
+    def reach_from(self, start_max: int, last: int) -> RestoreRecipe:
+        """Return a recipe from the newest snapshot at or before `start_max`, or from an empty ledger if there is none.
+
+        It goes on until the first gap in the log. It may end earlier, but not before entry `last`.
+        """
+        newest = next(iter(self.snapshots), None)
+        is_loaded = self.earlier is None or newest is None or newest.index <= start_max
+        part = self if self.earlier is None or is_loaded else self.earlier.part(start_max, last)
+        return part.reach(next((one for one in part.snapshots if one.index <= start_max), None))
+
     def recipe(self, index: int) -> RestoreRecipe:
         """Return the recipe for rebuilding the ledger after entry `index`.
 
@@ -406,16 +463,13 @@ class BackupHistory:
 
     def _recipe(self, index: int, start_max: int) -> RestoreRecipe:
         """Return a recipe for entry `index` from the newest snapshot at or before `start_max`, if there is one."""
-        snapshot = next((one for one in self.snapshots if one.index <= start_max), None)
-        if self.whole is not None and snapshot != next(iter(self.snapshots), None):
-            return self.whole()._recipe(index, start_max)
-        found = self.reach(snapshot)
+        found = self.reach_from(start_max, index)
         if found.index < index:
             raise Rejected(
                 f"the ledger after entry {index:,} cannot be rebuilt: entry {found.index + 1:,} is in no backup. The "
                 f"last entry before it that can be restored is {found.index:,}"
             )
-        older = None if snapshot is None else partial(self._recipe, index, snapshot.index - 1)
+        older = None if found.snapshot is None else partial(self._recipe, index, found.snapshot.index - 1)
         return replace(found, index=index, older=older)
 
 
@@ -429,7 +483,7 @@ def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
     here = {one.bootstrap_id for one in opened}
     ends = [one for one in opened if not one.successor or one.successor not in here] or opened
     last = max(ends, key=lambda one: one.last_ns)
-    began_ns = (last if last.whole is None or len(ends) == 1 else last.whole()).first_ns
+    began_ns = last.first_ns if len(ends) > 1 else 0
     if rivals := [one for one in ends if one is not last and one.last_ns > began_ns]:
         raise Rejected(
             f"two clusters named {last.cluster_id} have backed up here at the same time, with the bootstrap ids "

@@ -2,19 +2,18 @@
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SnapshotObject
+from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.history.archive import derive_all
 from raftpay.history.chain import DERIVED_FOLDER
-from raftpay.ledger import Ledger
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.log import MEMBERS
@@ -23,7 +22,7 @@ from raftpay.replica.replay import apply_entry
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.atomic_files import read_parts, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
-from raftpay.storage.journal import Entry, JournalOptions
+from raftpay.storage.journal import JournalOptions
 from raftpay.storage.snapshots import SnapshotResult, SnapshotStore, StateFile, part_name, snapshot_name
 
 _READ_AT_ONCE: Final = 8
@@ -81,16 +80,24 @@ def rebuild_ledger(
                 if on_damage is None or recipe.older is None:
                     raise
                 try:
-                    recipe = recipe.older()
+                    recipe = replace(recipe.older(), before=recipe.before, downloads=recipe.downloads)
                 except Rejected:
                     raise error from None
                 on_damage(f"{error}. Rebuilding the same ledger from an older snapshot, with more of the log")
+        if recipe.before is not None:
+            if (last := _index_before(backups, recipe, replica, recipe.before[0])) is None:
+                raise Rejected(recipe.before[1])
+            # An entry cannot be undone, so the replay begins again. The history on disk is used as it is.
+            replica.close()
+            recipe = replace(recipe, index=last)
+            replica = opened.enter_context(closing(_open(replica.disk, recipe.cluster_id, sizes, parts)))
         term, index = (0, 0) if recipe.snapshot is None else (recipe.snapshot.term, recipe.snapshot.index)
         _compare(replica, recipe, index, differences)
         members = b"" if replica.snapshots.newest is None else replica.snapshots.newest.header.members
         for entry in backups.entries(recipe):
             members = entry.payload[1:] if entry.payload[:1] == MEMBERS else members
-            _take(entry, replica)
+            apply_entry(entry, replica.machine)
+            _seal(replica)
             _compare(replica, recipe, entry.index, differences)
             term = entry.term
         for difference in differences.values():
@@ -100,41 +107,24 @@ def rebuild_ledger(
         )
 
 
-def index_before(
-    backups: BackupRepository,
-    history: BackupHistory,
-    is_after: Callable[[Ledger], bool],
-    scratch: Path | None,
-    sizes: WindowSizes,
-) -> int:
-    """Replay the backup until `is_after(ledger)` becomes true, and return the index of the entry before that.
+def _index_before(backups: BackupRepository, recipe: RestoreRecipe, replica: Replica, transfer_id: str) -> int | None:
+    """Apply the recipe's entries until one makes this transfer. Return the index of the entry before it, or None."""
+    for entry in backups.entries(recipe):
+        apply_entry(entry, replica.machine)
+        if replica.ledger.lookup_transfers([transfer_id]) != [None]:
+            # The entry's rows are not sealed, because they must not become a part of the restored history.
+            return entry.index - 1
+        _seal(replica)
+    return None
 
-    Once the predicate is true, it must stay true. Raises Rejected if the backup does not cover that point, and
-    CorruptionError if the backup is damaged.
-    """
-    damage: CorruptionError | None = None
-    history = history if history.whole is None else history.whole()
-    for snapshot in (*history.snapshots, None):
-        found = history.reach(snapshot)
-        with ExitStack() as opened:
-            try:
-                replica = opened.enter_context(_begun(backups, found, scratch, sizes))
-            except CorruptionError as error:
-                damage = damage or error
-                continue
-            if is_after(replica.ledger):
-                continue
-            for entry in backups.entries(found):
-                _take(entry, replica)
-                if is_after(replica.ledger):
-                    return entry.index - 1
-        if found.index:
-            rest = history.cut_off.capitalize() or "Restore without a point in time to have all that was backed up"
-            raise damage or Rejected(
-                f"there is no such point in the backups: from entry {found.first:,} on they reach to {found.index:,}, "
-                f"which is before it. {rest}"
-            )
-    raise damage or Rejected("that was before the first backup, whose log does not reach back so far")
+
+def _read(backups: BackupRepository, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:
+    """Yield a file of the recipe's snapshot in parts. A copy that was downloaded before is used, and then removed."""
+    if recipe.downloads is None or not (downloads := RealDisk(recipe.downloads)).exists(digest):
+        yield from backups.file(recipe, name, digest)
+    else:
+        yield from read_parts(downloads, digest)
+        downloads.remove(digest)
 
 
 def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: ReadFile) -> None:
@@ -196,24 +186,28 @@ def _begun(
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
         disk = RealDisk(Path(folder))
         if recipe.snapshot is not None:
-            fetch_state(disk, recipe.cluster_id, recipe.snapshot, partial(backups.file, recipe))
+            fetch_state(disk, recipe.cluster_id, recipe.snapshot, partial(_read, backups, recipe))
             # Skip indexing if the caller gave `parts`, whose history format `derive_all` may not understand.
             if parts is None:
                 derive_all(disk.root, recipe.cluster_id)
-        journal = JournalOptions(cluster_id=recipe.cluster_id, reserve_bytes=0)
-        replica = Replica.open(disk, ReplicaOptions(journal, sizes=sizes), parts)
-        try:
+        with closing(_open(disk, recipe.cluster_id, sizes, parts)) as replica:
             yield replica
-        finally:
-            replica.close()
 
 
-def _take(entry: Entry, replica: Replica) -> None:
-    """Apply one log entry, and move any completed segments of the transfer history from memory to disk."""
-    apply_entry(entry, replica.machine)
+def _open(disk: Disk, cluster_id: str, sizes: WindowSizes, parts: ReplicaParts | None) -> Replica:
+    return Replica.open(
+        disk, ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes), parts
+    )
+
+
+def _seal(replica: Replica) -> None:
+    """Move any completed segments of the transfer history from memory to disk."""
     for segment in replica.ledger.segments():
         run_steps(replica.archive.seal(segment.rows()))
         replica.ledger.drop_before(segment.number + 1)
+        # Without merges, each id would be looked up in as many index files as the replay has sealed segments.
+        while replica.archive.index.has_work:
+            run_steps(replica.archive.index.work())
 
 
 def _compare(replica: Replica, recipe: RestoreRecipe, index: int, differences: dict[str, CorruptionError]) -> None:

@@ -20,8 +20,8 @@ anything to the ledger. Objects with names of any other form belong to somebody 
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
-from itertools import islice, takewhile
+from dataclasses import dataclass, replace
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -37,9 +37,12 @@ from raftpay.backup.catalog import (
     LogBlock,
     active_history,
     contiguous_blocks,
+    gaps,
+    joined,
     link_after,
     links_agree,
     list_paged,
+    sort_blocks,
     states_prefix,
 )
 from raftpay.backup.catalog import BackupHistory as BackupHistory
@@ -49,6 +52,7 @@ from raftpay.backup.catalog import SnapshotObject as SnapshotObject
 from raftpay.backup.environment import REAL_ENVIRONMENT, BackupEnvironment
 from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
 from raftpay.backup.objects import BackupObjects
+from raftpay.backup.state_list import StateList
 from raftpay.backup.stores.store import ObjectStore, check_put_new
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.backup.takeover_records import successor_chain
@@ -68,6 +72,7 @@ _STATE: Final = re.compile(rf"v\.([a-z0-9-]+)\.([0-9a-f]+)\.[0-9]{{20}}-{_HASH}"
 _OLD_STATE: Final = re.compile(_HASH)
 _SNAPSHOT: Final = re.compile(rf"[0-9]+-[0-9]+-{_HASH}(\.{_HASH})?")
 _AHEAD_NS_MAX: Final = 3600 * 10**9
+_VERIFIED_AGES_NS: Final = (2 * 86_400 * 10**9, 40 * 86_400 * 10**9)
 _VERIFIED: Final = re.compile("([0-9]{20})-[0-9]+")
 _RECIPIENT: Final = re.compile(f"age1[0-9a-z]{{58}}|{_NO_KEY}".encode())
 
@@ -113,27 +118,38 @@ class BackupRepository:
 
     # ---- files of the data directory
 
-    def file(self, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:
-        """Yield one file of the recipe's snapshot in parts. Raises CorruptionError if it is damaged or missing."""
-        return self.objects.file(object_name(recipe.cluster_id, recipe.bootstrap_id, name, digest))
+    def file(self, of: RestoreRecipe | BackupHistory, name: str, digest: str) -> Iterator[bytes]:
+        """Yield one file of a cluster's snapshot in parts. Raises CorruptionError if it is damaged or missing."""
+        return self.objects.file(object_name(of.cluster_id, of.bootstrap_id, name, digest))
 
     def snapshot_sizes(self, cluster_id: str, bootstrap_id: int) -> dict[str, int]:
         """Return the size in bytes of each snapshot object that this cluster has stored, keyed by object name."""
         folder = snapshots_folder(cluster_id, bootstrap_id)
         return {f"{folder}/{name}": size for name, size in list_paged(self.store, folder) if _SNAPSHOT.fullmatch(name)}
 
-    def sizes(self, history: BackupHistory) -> dict[str, int]:
-        """Return the size in bytes of each object that belongs only to this cluster, keyed by object name."""
-        states = {state.name: SIGNATURE_BYTES + len(msgspec.json.encode(state)) for state in history.states}
-        blocks = {block.name: block.size_bytes for block in history.blocks}
-        return states | blocks | self.snapshot_sizes(history.cluster_id, history.bootstrap_id)
+    def measure(self, history: BackupHistory) -> tuple[int, list[tuple[int, int]]]:
+        """Return the bytes in the objects that belong only to this cluster, and the gaps in its log.
+
+        A gap is the first and last index of a range of entries that is missing after the oldest snapshot.
+        """
+        key, tail = (history.cluster_id, history.bootstrap_id), [block for block in history.blocks if block.is_in_tail]
+        size_bytes = sum(self.snapshot_sizes(*key).values()) + sum(size for _, size in self._state_sizes(*key))
+        size_bytes += sum(state_bytes(state) for state in history.states if state.version == 1)
+        runs: list[LogBlock] = []
+        for page in chain(self.log(*key).pages(), [tail]):
+            size_bytes += sum(block.size_bytes for block in page)
+            runs = joined(sort_blocks([*runs, *page]))
+        oldest = self.state_list(history).oldest(_NEWEST_STATES)
+        return size_bytes, gaps(runs, min((state.start for state in (*oldest, *history.states)), default=0))
 
     def read_all(self, history: BackupHistory) -> None:
-        """Read every snapshot and log block, however old, to verify it. Raises CorruptionError."""
+        """Read every snapshot of the history's states, and every log block, to verify them. Raises CorruptionError."""
         for snapshot in history.snapshots:
-            for _ in self.file(history.reach(snapshot), snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
+            for _ in self.file(history, snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
                 continue
-        parallel_map(lambda block: len(self.read(block)), history.blocks)
+        tail = [block for block in history.blocks if block.is_in_tail]
+        for page in chain(self.log(history.cluster_id, history.bootstrap_id).pages(), [tail]):
+            parallel_map(lambda block: len(self.read(block)), page)
 
     # ---- the log
 
@@ -226,9 +242,13 @@ class BackupRepository:
 
     def verified_ns(self, cluster_id: str, bootstrap_id: int) -> int:
         """Return when this cluster's backup was last verified, or 0 for never. Times far in the future are ignored."""
-        found = map(_VERIFIED.fullmatch, self.store.list(_verified(cluster_id, bootstrap_id)))
-        latest_ns = self.clock_ns() + _AHEAD_NS_MAX
-        return max((int(name[1]) for name in found if name is not None and int(name[1]) < latest_ns), default=0)
+        folder, now_ns = _verified(cluster_id, bootstrap_id), self.clock_ns()
+        # The names sort by time, and pile up. So look at the recent ones first.
+        for after in (*(f"{max(0, now_ns - age_ns):020d}" for age_ns in _VERIFIED_AGES_NS), ""):
+            times = (int(name[1]) for name in map(_VERIFIED.fullmatch, self.store.list(folder, after=after)) if name)
+            if found := max((time_ns for time_ns in times if time_ns < now_ns + _AHEAD_NS_MAX), default=0):
+                return found
+        return 0
 
     def states(self) -> list[SavedState]:
         """Return the readable saved states of all clusters, oldest first. Raises FormatVersionError."""
@@ -239,10 +259,25 @@ class BackupRepository:
 
     def newest_states(self, cluster_id: str, bootstrap_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
         """Return one cluster's newest `count` saved states of format 2, newest first. A count of None returns all."""
+        return self._read_states(
+            [name for name, _ in islice(self._state_sizes(cluster_id, bootstrap_id, count), count)]
+        )
+
+    def state_list(self, history: BackupHistory) -> StateList:
+        """Return all saved states of the history's cluster, as a list that reads them on demand."""
+        names = (name for name, _ in self._state_sizes(history.cluster_id, history.bootstrap_id))
+        return StateList(names, self._read_states, [state for state in history.states if state.version == 1])
+
+    def with_all_states(self, history: BackupHistory) -> BackupHistory:
+        """Return the history with all its saved states. Its blocks still begin at the newest snapshot."""
+        states = [*history.states, *self.newest_states(history.cluster_id, history.bootstrap_id, None)]
+        return replace(history, states=_in_order(states))
+
+    def _state_sizes(self, cluster_id: str, bootstrap_id: int, page: int | None = None) -> Iterator[tuple[str, int]]:
+        """Yield the name and size of each of one cluster's saved states of format 2, newest first."""
         prefix = states_prefix(cluster_id, bootstrap_id)
-        names = (name for name, _ in list_paged(self.store, STATES, prefix, page=count or PAGE_NAMES))
-        own = filter(_STATE.fullmatch, takewhile(lambda name: name.startswith(prefix), names))
-        return self._read_states(list(islice(own, count)))
+        found = list_paged(self.store, STATES, prefix, page=page or PAGE_NAMES)
+        return (one for one in takewhile(lambda one: one[0].startswith(prefix), found) if _STATE.fullmatch(one[0]))
 
     def _read_states(self, names: Sequence[str]) -> list[SavedState]:
         return [state for state in parallel_map(self._try_read, [f"{STATES}/{name}" for name in names]) if state]
@@ -327,14 +362,43 @@ class BackupRepository:
         new = self.newest_states(cluster_id, bootstrap_id, None if is_whole else _NEWEST_STATES)
         if not new and not is_whole:
             new = self.newest_states(cluster_id, bootstrap_id, None)
-        states = sorted([*old, *new], key=lambda state: (state.index, state.taken_ns))
+        states = _in_order([*old, *new])
         newest_start = max((state.start for state in states), default=0)
         prefix = f"{STATES}/{states_prefix(cluster_id, bootstrap_id)}"
         damage = [self.damage[name] for name in sorted(self.damage) if name.startswith(prefix)]
-        whole = None if is_whole else partial(self._history, cluster_id, bootstrap_id, old, successor, is_whole=True)
         log = self.log(cluster_id, bootstrap_id)
         blocks = log.with_tail(log.since(0 if is_whole else newest_start), newest_start)
-        return BackupHistory(cluster_id, bootstrap_id, states, blocks, successor, damage, whole)
+        found = BackupHistory(cluster_id, bootstrap_id, states, blocks, successor, damage)
+        return found if is_whole else replace(found, earlier=_EarlierHistory(self, found, self.state_list(found)))
+
+
+@dataclass(frozen=True, slots=True)
+class _EarlierHistory:
+    """Loads the parts of a cluster's backup that precede `newest`. See `EarlierHistory`."""
+
+    backups: BackupRepository
+    newest: BackupHistory
+    states: StateList
+
+    def part(self, start_max: int, last: int) -> BackupHistory:
+        # Nodes take their snapshots at different entries, so the best one may be named by a neighbouring state.
+        near = self.states.around(self.states.first(lambda state: state.start <= start_max), _NEWEST_STATES)
+        start = max((state.start for state in near if state.start <= start_max), default=0)
+        blocks = self.backups.log(self.newest.cluster_id, self.newest.bootstrap_id).between(start, last)
+        return replace(self.newest, states=_in_order([*near, *self.states.of_entries(start, last)]), blocks=blocks)
+
+    def oldest_states(self) -> list[SavedState]:
+        return self.states.oldest(_NEWEST_STATES)
+
+
+def _in_order(states: Sequence[SavedState]) -> list[SavedState]:
+    """Return the states without duplicates, oldest first."""
+    return sorted({state.name: state for state in states}.values(), key=lambda state: (state.index, state.taken_ns))
+
+
+def state_bytes(state: SavedState) -> int:
+    """Return the size of the object that stores a saved state."""
+    return SIGNATURE_BYTES + len(msgspec.json.encode(state))
 
 
 def _forked(index: int, name: str) -> CorruptionError:

@@ -5,12 +5,12 @@ a run is killed, the next run removes the rest. Sealed history is never removed,
 """
 
 from bisect import bisect_left
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
 from raftpay.backup.catalog import PAGE_NAMES, STATES, active_history, contiguous_blocks, reach_of
-from raftpay.backup.repository import BackupHistory, BackupRepository, snapshot_index, snapshots_folder
+from raftpay.backup.repository import BackupHistory, BackupRepository, snapshot_index, state_bytes
 from raftpay.backup.stores.store import abandoned_parts
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import StorageError
@@ -22,24 +22,26 @@ _TAIL_KEPT_NS: Final = 6 * 3600 * 10**9
 
 def expire(
     backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
-) -> dict[str, int]:
-    """Remove expired backup objects and abandoned uploads, and return their sizes by name. Raises StorageError."""
-    found = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns)
-    if not is_dry_run:
-        remove(backups, found)
+) -> tuple[int, int]:
+    """Remove expired backup objects and abandoned uploads. Returns their count and total size. Raises StorageError."""
+    found, count, size_bytes = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns), 0, 0
+    while page := dict(islice(found, PAGE_NAMES)):
+        count, size_bytes = count + len(page), size_bytes + sum(page.values())
+        if not is_dry_run:
+            remove(backups, page)
     # List abandoned uploads only after the main removal, because this listing can time out: in a versioned bucket, each
     # test write of a standby leaves a delete marker in the same folder.
     try:
         parts = abandoned_parts(backups.store, now_ns)
     except StorageError as error:
         raise StorageError(
-            f"{len(found):,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but unfinished ones "
+            f"{count:,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but unfinished ones "
             f"could not be listed: {error}. A versioned bucket needs a lifecycle rule that removes delete markers: see "
             "docs/operate/backups.md"
         ) from error
     if not is_dry_run:
         remove(backups, parts)
-    return found | dict.fromkeys(parts, 0)
+    return count + len(parts), size_bytes
 
 
 def expire_tails(
@@ -71,23 +73,21 @@ def remove(backups: BackupRepository, names: Collection[str]) -> None:
     parallel_map(backups.store.remove, [name for name in names if not name.startswith(STATES)])
 
 
-def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> dict[str, int]:
-    """Return the size in bytes of each object that the retention period of `keep_days` no longer needs, by name.
+def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> Iterator[tuple[str, int]]:
+    """Yield the name and the size in bytes of each object that the retention period of `keep_days` no longer needs.
 
-    Removing the objects in the returned order is safe: whatever is left at any moment can be restored.
+    Removing the objects in this order is safe: whatever is left at any moment can be restored.
     """
-    histories = [history for history in backups.histories(cluster_id) if history.states]
+    histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
     if not histories:
-        return {}
+        return
     # The retention period counts back from the newest backup, not from now. Otherwise the last backups would expire
     # whenever backing up stalls or a clock runs ahead.
     last = active_history(histories)
     oldest_ns = min(now_ns, last.last_ns) - keep_days * _DAY_NS
-    found = dict[str, int]()
-    for history in histories:
-        is_over = history is not last and history.last_ns < oldest_ns
-        found |= _before(backups, history, history.end + 1 if is_over else _base(history, oldest_ns))
-    return found
+    for newest in histories:
+        is_over, history = newest is not last and newest.last_ns < oldest_ns, backups.with_all_states(newest)
+        yield from _before(backups, history, history.end + 1 if is_over else _base(history, oldest_ns))
 
 
 def _base(history: BackupHistory, oldest_ns: int) -> int:
@@ -97,26 +97,19 @@ def _base(history: BackupHistory, oldest_ns: int) -> int:
     return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
 
 
-def _before(backups: BackupRepository, history: BackupHistory, base: int) -> dict[str, int]:
-    """Return the sizes of the objects that are not needed to restore entry `base` or any later entry."""
-    states = [state.name for state in history.states if state.start < base]
-    needed = contiguous_blocks(history.blocks, base)
-    end, names = needed[-1].last if needed else base, {block.name for block in needed}
-    # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have been
-    # written to replace a damaged block.
-    times = {block.last: block.time_ns for block in needed}
-    lasts = sorted(times)
-    log = [
-        block.name
-        for block in history.blocks
-        if block.last <= base
-        or (
-            block.last <= end
-            and block.name not in names
-            and block.time_ns <= times[lasts[bisect_left(lasts, block.last)]]
-        )
-    ]
-    sizes = backups.sizes(history)
-    folder = snapshots_folder(history.cluster_id, history.bootstrap_id)
-    snapshots = [name for name in sizes if name.startswith(f"{folder}/") and snapshot_index(name) < base]
-    return {name: sizes.get(name, 0) for name in (*states, *log, *snapshots)}
+def _before(backups: BackupRepository, history: BackupHistory, base: int) -> Iterator[tuple[str, int]]:
+    """Yield the names and sizes of the objects that are not needed to restore entry `base` or any later entry."""
+    yield from ((state.name, state_bytes(state)) for state in history.states if state.start < base)
+    end = base
+    for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages():
+        needed = contiguous_blocks(blocks, end)
+        lasts, names = [block.last for block in needed], {block.name for block in needed}
+        end = max([end, *lasts])
+        for block in blocks:
+            # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have
+            # been written to replace a damaged block.
+            is_duplicate = bool(needed) and block.last <= end and block.name not in names
+            if block.last <= base or (is_duplicate and block.time_ns <= needed[bisect_left(lasts, block.last)].time_ns):
+                yield block.name, block.size_bytes
+    sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)
+    yield from ((name, size) for name, size in sizes.items() if snapshot_index(name) < base)

@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 
 from raftpay.backup.rebuild import RebuiltLedger, copy_state, rebuild_ledger
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
@@ -48,7 +49,7 @@ def preview(
 ) -> RestoreSummary:
     """Rebuild a ledger from a backup and summarize it, without writing to any data directory."""
     with rebuild_ledger(backups, recipe, None, sizes, on_damage=on_damage) as state:
-        return _described(state, now_ns)
+        return summarize(state, now_ns)
 
 
 def restore(
@@ -67,13 +68,17 @@ def restore(
     `on_damage` is passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the errors of
     `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
     """
+    state = rebuild_ledger(backups, recipe, scratch_folder(config), sizes, on_damage=on_damage)
+    return restore_into(recipe.cluster_id, state, config, now_ns, is_copy=is_copy, point=point)
+
+
+def scratch_folder(config: ClusterConfig) -> Path:
+    """Return the folder in which to rebuild a ledger for this cluster. `restore_into` creates it."""
     data = next(iter(config.nodes.values())).data
     # If the data directory is a volume, the scratch folder goes inside it, because its parent may be small or
     # read-only.
     is_volume = data.is_dir() and (os.path.ismount(data) or not os.access(data.parent, os.W_OK))
-    scratch = data if is_volume else data.parent
-    state = rebuild_ledger(backups, recipe, scratch, sizes, on_damage=on_damage)
-    return restore_into(recipe.cluster_id, state, config, now_ns, is_copy=is_copy, point=point)
+    return data if is_volume else data.parent
 
 
 def restore_into(
@@ -114,7 +119,7 @@ def restore_into(
                 save_recovered(directory.disk)
             note_origin(directory.disk, state)
             directory.assign(config.cluster_id, name)
-        return _described(state, now_ns)
+        return summarize(state, now_ns)
 
 
 def first_members(config: ClusterConfig) -> dict[str, Member]:
@@ -204,7 +209,7 @@ def _fill(disk: Disk, member: Member, new_id: int, state: RebuiltLedger, snapsho
     copy_state(state.replica.disk, disk, state.cluster_id, snapshot)
 
 
-def _described(state: RebuiltLedger, now_ns: int) -> RestoreSummary:
+def summarize(state: RebuiltLedger, now_ns: int) -> RestoreSummary:
     ledger = state.replica.ledger
     return RestoreSummary(
         state.index, state.complete_until, ledger.account_count, ledger.transfer_count, ledger.due(now_ns)

@@ -51,7 +51,7 @@ class ReplicaSnapshot:
         self.chunks: Callable[[], Iterator[bytes]] = lambda: chain(head, ledger.chunks())
 
 
-def _split(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
+def split_epoch(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
     """Split a snapshot's chunks into the epoch and the chunks of the ledger's snapshot."""
     stream = iter(chunks)
 
@@ -198,7 +198,7 @@ class LedgerStateMachine:
             # The files fetched from peers have all been read, so free the Parquet reader's memory.
             self._archive.store.rest()
         try:
-            epoch, ledger = _split(chunks)
+            epoch, ledger = split_epoch(chunks)
             become = self._ledger.load(ledger)
         except LedgerSnapshotVersionError as error:
             raise FormatVersionError(f"snapshot: {error}. Run the release that wrote it on this node") from error

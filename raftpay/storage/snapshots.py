@@ -433,5 +433,17 @@ def _read_block(file: DiskFile, name: str, offset: int) -> tuple[bytes, int, int
     return data, crc, offset + _BLOCK.size + length
 
 
+def read_snapshot(file: DiskFile, name: str, cluster_id: str) -> tuple[SnapshotHeader, Iterator[bytes]]:
+    """Return a snapshot's header, and its state's bytes for a reader that may stop early. Raises CorruptionError."""
+    header, start = _read_header(file, name, cluster_hash(cluster_id))
+
+    def chunks(offset: int) -> Iterator[bytes]:
+        while (block := _read_block(file, name, offset))[0]:
+            data, _, offset = block
+            yield data
+
+    return header, chunks(start)
+
+
 def _damaged(name: str, offset: int, reason: str) -> CorruptionError:
     return CorruptionError(f"{name}: byte {offset}: {reason}. {REBUILD_ADVICE}")

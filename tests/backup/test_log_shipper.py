@@ -137,7 +137,7 @@ def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_ledge
 
             await until(lambda: backups.history("test").end >= leader.raft.applied_index)
             history = backups.history("test")
-            assert history.gaps
+            assert backups.measure(history)[1]
             with rebuild_ledger(backups, history.recipe(history.end), tmp_path, WindowSizes()) as rebuilt_state:
                 assert rebuilt_state.replica.ledger.transfer_count == (batch + 1) * 500
 

@@ -3,7 +3,7 @@
 import asyncio
 import tracemalloc
 from bisect import bisect_right
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -62,6 +62,11 @@ class LongStore(FolderStore):
         found = dict(sorted(found.items())[:limit])
         self.requests += max(1, -(-len(found) // 1000))
         return found
+
+    def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
+        while found := self.list(folder, after=after, limit=1000):
+            yield from found.items()
+            after = next(reversed(found))
 
     def get(self, name: str) -> bytes | None:
         self.requests += 1

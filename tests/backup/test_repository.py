@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from raftpay.backup import objects
 from raftpay.backup.catalog import UNKNOWN_LINK, link_after
 from raftpay.backup.keys import BackupKeys, make_key_files
-from raftpay.backup.rebuild import RebuiltLedger, index_before, rebuild_ledger
+from raftpay.backup.points import index_at
+from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
 from raftpay.backup.repository import (
     BackupHistory,
     BackupRepository,
@@ -260,29 +261,6 @@ def test_living_data_is_never_overwritten(
     assert after == before
 
 
-def test_a_point_in_time_is_the_last_entry_before_it(
-    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
-) -> None:
-    back_up(SNAPSHOT_AT - 5)
-    back_up(LAST)
-    history = backups.history(CLUSTER)
-
-    def before(transfer: str) -> int:
-        return index_before(
-            backups, history, lambda ledger: ledger.lookup_transfers([transfer]) != [None], tmp_path, SIZES
-        )
-
-    def until(time: int) -> int:
-        return index_before(backups, history, lambda ledger: ledger.time > time, tmp_path, SIZES)
-
-    # Entry 2 opens the accounts; entry 3 + n has the transfers t{n}-0 to t{n}-9, from the time 10,000 * (n + 1) on.
-    assert [before("t0-3"), before("t9-0"), before("t40-9")] == [2, 11, 42]
-    assert [until(10_009), until(10_008), until(400_009)] == [3, 2, 42]
-    with pytest.raises(Rejected, match=f"they reach to {LAST}"):
-        before("unknown")
-    assert until(0) == 1
-
-
 class FarAway(FolderStore):
     """Answers once it has been asked for two objects of a folder."""
 
@@ -332,7 +310,7 @@ def test_without_the_newest_snapshot_the_same_ledger_is_restored_from_an_older_o
 
     with rebuild_ledger(backups, history.recipe(LAST), tmp_path, SIZES, on_damage=told.append) as state:
         assert state.replica.ledger.state_digest() == digests[LAST]
-    assert index_before(backups, history, lambda ledger: ledger.time > 400_009, tmp_path, SIZES) == 42
+    assert index_at(backups, history, 400_009) == 42
 
     assert ["is damaged" in what for what in told] == [True]
     with (
@@ -520,7 +498,7 @@ def test_foreign_files_and_another_clusters_damage_block_nothing(
     assert {one["cluster_id"]: one["is_good"] for one in json.loads(verified.stdout)} == {CLUSTER: True, "other": False}
     for words in (["backup", "list"], ["backup", "status"], ["restore"]):
         assert command(*words).exit_code == ExitCode.OK
-    assert obsolete(backups, CLUSTER, keep_days=1, now_ns=0) == {}
+    assert not dict(obsolete(backups, CLUSTER, keep_days=1, now_ns=0))
 
 
 def test_another_block_takes_the_place_of_a_damaged_one(target: Path) -> None:

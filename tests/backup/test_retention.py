@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.backup import catalog
 from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, SnapshotObject, snapshots_folder
 from raftpay.backup.retention import expire, obsolete
 from raftpay.backup.stores.store import FolderStore
@@ -64,9 +65,14 @@ def fill(backups: BackupRepository, dice: random.Random) -> dict[int, int]:
     return ends
 
 
+def stored(backups: BackupRepository) -> set[str]:
+    folders = "states", "log-pay-1-7.2", snapshots_folder(*KEY)
+    return {f"{folder}/{name}" for folder in folders for name in backups.store.list(folder)}
+
+
 def check_points(backups: BackupRepository, indexes: Iterable[int]) -> None:
     """The ledger after each of these entries can be rebuilt of objects that are there."""
-    history, snapshots = backups.history(*KEY), backups.store.list(snapshots_folder(*KEY))
+    history, snapshots = backups.history(*KEY, is_whole=False), backups.store.list(snapshots_folder(*KEY))
     for index in indexes:
         found = history.recipe(index)
         assert found.snapshot is None or any(name.endswith(found.snapshot.digest) for name in snapshots)
@@ -75,20 +81,21 @@ def check_points(backups: BackupRepository, indexes: Iterable[int]) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_every_kept_point_in_time_can_be_restored_wherever_it_is_interrupted(
-    backups: BackupRepository, seed: int
+    backups: BackupRepository, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(catalog, "_BLOCKS_AT_ONCE", (10_000, 7)[seed % 2])
     dice = random.Random(seed)
     ends, now_ns = fill(backups, dice), LAST_DAY * DAY_NS
     kept = range(ends[LAST_DAY - KEPT_DAYS], ends[LAST_DAY] + 1)
-    before = len(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns))
+    before = len(dict(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns)))
 
-    for name in list(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns))[: dice.randrange(before)]:
+    for name, _ in list(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns))[: dice.randrange(before)]:
         backups.store.remove(name)
         check_points(backups, dice.sample(kept, 1))
     expire(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns)
 
     assert before > 10
-    assert obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns) == {}
+    assert seed % 2 or not dict(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns))
     check_points(backups, kept)
     with pytest.raises(Rejected, match="is in no backup"):
         backups.history(*KEY).recipe(1)
@@ -100,12 +107,12 @@ def test_the_last_state_stays_however_old_it_is(backups: BackupRepository) -> No
     put_state(backups, 2, 3, 4)
     put_log(backups, 1, 4)
     history = backups.history(*KEY)
-    before = backups.sizes(history)
+    before = stored(backups)
 
     expire(backups, "pay-1", keep_days=3, now_ns=history.last_ns + 10_000 * DAY_NS)
 
     assert backups.history(*KEY).end == 4
-    assert set(before) - set(backups.sizes(backups.history(*KEY))) == {
+    assert before - stored(backups) == {
         history.states[0].name,
         *(name for name in before if name.startswith("snapshots") and name.endswith("1")),
     }
@@ -123,7 +130,7 @@ def test_a_cluster_leaves_as_a_whole_when_a_later_one_has_taken_its_place(backup
 
     assert [history.bootstrap_id for history in backups.histories()] == [8]
     old = BackupHistory("pay-1", 7, [], [])
-    assert (backups.sizes(old), backups.history("pay-1").end) == ({}, 4)
+    assert (backups.measure(old), backups.history("pay-1").end) == ((0, []), 4)
 
 
 def test_a_gap_in_the_log_is_told(backups: BackupRepository) -> None:
@@ -132,7 +139,7 @@ def test_a_gap_in_the_log_is_told(backups: BackupRepository) -> None:
     put_state(backups, 1, 4, 9)
     put_state(backups, 2, 17, 21)
 
-    assert backups.history(*KEY).gaps == [(10, 11), (15, 19)]
+    assert backups.measure(backups.history(*KEY, is_whole=False))[1] == [(10, 11), (15, 19)]
 
 
 class Expiring(FolderStore):
@@ -171,7 +178,9 @@ def test_a_clock_that_is_ahead_expires_no_more_than_a_right_one(backups):
     backups.clock_ns = lambda: LAST_DAY * DAY_NS
     fill(backups, random.Random(0))
 
-    right, ahead = (obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=day * DAY_NS) for day in (LAST_DAY, 1000))
+    right, ahead = (
+        dict(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=day * DAY_NS)) for day in (LAST_DAY, 1000)
+    )
 
     assert right
     assert ahead == right

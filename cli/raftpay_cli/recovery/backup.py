@@ -119,7 +119,7 @@ def now(settings: CliSettings, url: str, node: str | None) -> int:
 @pass_settings
 def list_backups(settings: CliSettings, url: str, identity: Path | None) -> int:
     """List the backups of all clusters at the URL, oldest first, and the last log entry that each can restore."""
-    histories = _histories(open_backups(url, identity), url)
+    histories = _histories(open_backups(url, identity), url, has_all_states=True)
     emit(
         [{**_history_json(one), "states": msgspec.to_builtins(one.states)} for one in histories],
         is_json=settings.is_json,
@@ -140,7 +140,7 @@ def verify(settings: CliSettings, url: str, identity: Path | None, is_all: bool)
     record in the backup is damaged.
     """
     backups, verdicts = open_backups(url, identity), []
-    for history in _histories(backups, url, is_whole=is_all):
+    for history in _histories(backups, url, has_all_states=is_all):
         say(f"Rebuilding the ledger of {history.cluster_id} up to entry {history.end:,}")
         verdicts.append((history, _problem(backups, history, is_all=is_all)))
     value = [{**_history_json(history), "is_good": not problem, "problem": problem} for history, problem in verdicts]
@@ -168,10 +168,10 @@ def status(settings: CliSettings, url: str, identity: Path | None) -> int:
             oldest_ns=history.first_ns,
             newest_ns=history.last_ns,
             verified_ns=backups.verified_ns(history.cluster_id, history.bootstrap_id),
-            size_bytes=sum(backups.sizes(history).values()),
-            gaps=history.gaps,
+            size_bytes=size_bytes,
+            gaps=gaps,
         )
-        for history in _histories(backups, url)
+        for history, (size_bytes, gaps) in ((one, backups.measure(one)) for one in _histories(backups, url))
     ]
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _health_tables(found))
     return ExitCode.OK if found and not any(one.gaps for one in found) else ExitCode.REFUSED
@@ -194,8 +194,8 @@ def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
     backups = open_backups(url, None if config.backup is None else config.backup.key)
     days, now_ns = int(keep[:-1]), time.time_ns()
     count, size_bytes = expire_tails(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
-    found = expire_backups(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
-    count, size_bytes = count + len(found), size_bytes + sum(found.values())
+    more, more_bytes = expire_backups(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
+    count, size_bytes = count + more, size_bytes + more_bytes
     if not dry_run:
         settings.mark_done(f"{count:,} objects are removed.")
     value = {"objects": count, "size_bytes": size_bytes, "is_removed": not dry_run}
@@ -261,8 +261,8 @@ def report_damage(backups: BackupRepository) -> None:
         say(f"Skipped: {damage}")
 
 
-def _histories(backups: BackupRepository, url: str, *, is_whole: bool = True) -> Sequence[BackupHistory]:
-    found = backups.histories(is_whole=is_whole)
+def _histories(backups: BackupRepository, url: str, *, has_all_states: bool = False) -> Sequence[BackupHistory]:
+    found = [backups.with_all_states(one) if has_all_states else one for one in backups.histories(is_whole=False)]
     report_damage(backups)
     if not found:
         say(f"There is no backup in {url}: another folder, or a volume that is not mounted?")

@@ -344,13 +344,13 @@ def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLed
     if len(olds) > 1:
         raise ConfigError(f"--old takes data directories, or one backup target: found {', '.join(olds)}")
     backups = open_backups(olds[0], args.identity)
-    history = backups.history(now.cluster_id, bootstrap_id or None)
+    history = backups.history(now.cluster_id, bootstrap_id or None, is_whole=False)
     if history.cut_off:
         say(f"Payments may be lost that are not listed here: {history.cut_off}")
     recipe = history.recipe(args.to_index or history.end)
     with rebuild_ledger(backups, recipe, None, _SIZES) as ledger:
         check_old_ledger(ledger, now)
-        entries = () if args.to_index is None else backups.entries(history.reach(recipe.snapshot))
+        entries = () if args.to_index is None else backups.entries(history.reach_from(recipe.first - 1, history.end))
         yield replace(ledger, unapplied=tuple(events_in(entry for entry in entries if entry.index > ledger.index)))
 
 

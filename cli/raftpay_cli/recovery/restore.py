@@ -5,7 +5,7 @@ It also disarms a standby that could otherwise promote itself during a restore o
 
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,15 +15,14 @@ import msgspec
 
 from raftpay.admin.probe import ask_all, is_listening
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR
-from raftpay.backup.rebuild import index_before
+from raftpay.backup.points import index_at, rebuild_before
+from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.backup.stores.store import open_store
 from raftpay.config import ClusterConfig, parse, render_local
 from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.failover.auto_promotion import ArmingRecord
-from raftpay.failover.restore import RestoreSummary, preview
-from raftpay.failover.restore import restore as restore_cluster
-from raftpay.ledger import Ledger
+from raftpay.failover.restore import RestoreSummary, restore_into, scratch_folder, summarize
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.storage.atomic_files import save_durably
@@ -113,7 +112,7 @@ def restore(
         raise click.UsageError("--to-index, --to-time and --before exclude each other")
     if into is not None and not is_copy:
         raise click.UsageError("--into makes a test copy: add --copy")
-    is_after, backups = _is_after(to_time, before), open_backups(url, identity)
+    time_ns, backups = None if to_time is None else parse_time_ns(to_time), open_backups(url, identity)
     text = "" if into is None else _local_file(settings, backups, into)
     config = settings.cluster() if into is None else parse(text, into.absolute() / CONFIG_NAME)
     is_standby = config.standby is not None and not is_copy
@@ -124,21 +123,22 @@ def restore(
         _check_reaches_end(history, url, is_standby=is_standby)
     if not (dry_run or is_copy or is_standby):
         _disarm(url, config, history, is_named=founding is not None)
-    index = history.end if to_index is None else to_index
-    if is_after is not None:
-        say("Searching the log for that point")
-        index = index_before(backups, history, is_after, None, _SIZES)
-    found, now_ns = history.recipe(index), time.time_ns()
-    if dry_run:
-        restored = preview(backups, found, now_ns, sizes=_SIZES, on_damage=say)
+    scratch, now_ns = None if dry_run else scratch_folder(config), time.time_ns()
+    if time_ns is not None or before is not None:
+        say("Searching the backup for that point")
+    if before is not None:
+        rebuilding = rebuild_before(backups, history, before, scratch, _SIZES, on_damage=say)
     else:
-        point = "".join(points)
-        restored = restore_cluster(
-            backups, found, config, now_ns, sizes=_SIZES, on_damage=say, is_copy=is_copy, point=point
-        )
+        index = (to_index or history.end) if time_ns is None else index_at(backups, history, time_ns)
+        rebuilding = rebuild_ledger(backups, history.recipe(index), scratch, _SIZES, on_damage=say)
+    if dry_run:
+        with rebuilding as state:
+            restored = summarize(state, now_ns)
+    else:
+        restored = restore_into(config.cluster_id, rebuilding, config, now_ns, is_copy=is_copy, point="".join(points))
         if into is not None:
             save_durably(RealDisk(into), CONFIG_NAME, text.encode())
-        settings.mark_done(f"The ledger is restored up to entry {index:,}.")
+        settings.mark_done(f"The ledger is restored up to entry {restored.index:,}.")
     facts = restored_facts(restored)
     emit(msgspec.to_builtins(restored), is_json=settings.is_json, table=lambda: [key_value_table(facts)])
     if into is None and not dry_run:
@@ -250,14 +250,6 @@ def _copy_advice(folder: Path | None) -> str:
         f"{shlex.quote(str(folder / CONFIG_NAME))}` lets it take test payments."
     )
     return f"This is a test copy: it ignores [backup] and [standby], and can never replace the original. {start}"
-
-
-def _is_after(to_time: str | None, transfer: str | None) -> Callable[[Ledger], bool] | None:
-    """Return a test for whether a ledger is past the --to-time or --before point, or None if neither was given."""
-    if to_time is not None:
-        time_ns = parse_time_ns(to_time)
-        return lambda ledger: ledger.time > time_ns
-    return None if transfer is None else lambda ledger: ledger.lookup_transfers([transfer]) != [None]
 
 
 def restored_facts(restored: RestoreSummary) -> Iterator[tuple[str, str]]:

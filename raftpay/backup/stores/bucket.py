@@ -14,6 +14,8 @@ from typing import Final, Protocol
 
 from raftpay.errors import StorageError
 
+# One S3 list request returns at most this many names.
+PAGE_NAMES: Final = 1000
 # This object never exists. Reading it must give NoSuchKey, which shows that the server really speaks S3.
 _ABSENT: Final = "parts/absent"
 # An upload is retried after each of these pauses when S3 answers 409 Conflict.
@@ -153,6 +155,14 @@ class BucketStore:
         if is_empty:
             self.check()
         return dict(sorted(found.items())[:limit])
+
+    def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
+        while True:
+            found = self.list(folder, after=after, limit=PAGE_NAMES)
+            yield from found.items()
+            if len(found) < PAGE_NAMES:
+                return
+            after = next(reversed(found))
 
     def remove(self, name: str) -> None:
         with self._explained("removing", name), _unless_missing():

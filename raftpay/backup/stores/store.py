@@ -62,9 +62,12 @@ class ObjectStore(Protocol):
         """Return the size in bytes of each object below the folder, at any depth, keyed by its relative path.
 
         Paths are sorted as strings, which is S3's order. Only the first `limit` paths greater than `after` are
-        returned, so a shorter result means that there are no more. With a limit, the cost does not depend on how many
-        objects come before or after. The result may include files that raftpay did not write.
+        returned, so a shorter result means that there are no more. With a limit, only the subfolders that have these
+        paths are read. The result may include files that raftpay did not write.
         """
+
+    def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
+        """Yield what `list` returns without a limit. The store is read as needed, and no part of it twice."""
 
     def remove(self, name: str) -> None:
         """Remove an object. Nothing happens if the object does not exist."""
@@ -154,6 +157,12 @@ class FolderStore:
             return dict(islice(_walk(f"{self._root}/{folder}/", "", after, limit), limit))
         self.check()
         return {}
+
+    def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
+        with self._mapped(f"listing {folder}"), suppress(FileNotFoundError):
+            yield from _walk(f"{self._root}/{folder}/", "", after, None)
+            return
+        self.check()
 
     def remove(self, name: str) -> None:
         with self._mapped(f"removing {name}"):
@@ -286,7 +295,7 @@ def _folders(name: str) -> list[str]:
 def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple[str, int]]:
     """Yield the path and size of each file under `top + below` whose path sorts after `after`, in order.
 
-    At most `batch` names per folder are in memory at once.
+    At first only `batch` names of a folder are kept in memory. If the caller wants more, the rest is read in one pass.
     """
     done = ""
     while True:
@@ -306,7 +315,7 @@ def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple
                     raise
         if batch is None or len(found) < batch:
             return
-        done = found[-1]
+        done, batch = found[-1], None
 
 
 def _is_inside(path: str, key: str) -> bool:

@@ -185,11 +185,12 @@ def _candidates(block: RowBlock, query: RowQuery) -> Sequence[int]:
             return ()
         return [offset for offset, link in enumerate(block.links) if link == query.target]
     if query.reference:
-        return _places_with(block.references, query.reference, is_whole=True)
-    return _places_with(block.metadata, query.pair_text, is_whole=False)
+        return places_with(block.references, query.reference, is_whole=True)
+    return places_with(block.metadata, query.pair_text, is_whole=False)
 
 
-def _places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]:
+def places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]:
+    """Return the places of the texts that contain `part` or, with `is_whole`, are equal to it."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.places_with(part.encode(), is_whole)
     return [place for place, text in enumerate(texts) if (part == text if is_whole else part in text)]

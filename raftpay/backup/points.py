@@ -1,0 +1,271 @@
+"""Finds the log entry at which a point-in-time restore stops, for `raftpay restore --to-time` and `--before`.
+
+The search rebuilds no ledger. A snapshot begins with the ledger's time and its number of rows, so a few of those
+beginnings show which snapshot precedes the point. Each command in the log carries its time. A transfer's id is looked
+up in the sealed files, and stands for the transfer's timestamp.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+import msgspec
+
+from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
+from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, SnapshotObject
+from raftpay.backup.stores.threads import parallel_map
+from raftpay.errors import CorruptionError, FormatVersionError, Rejected
+from raftpay.history.chain import manifest_from_metadata, segments_in
+from raftpay.history.columns import TRANSFERS, tables_of
+from raftpay.history.parquet.store import ExpectedRows, ParquetStore
+from raftpay.ledger import TransferFlag
+from raftpay.ledger.command_codec import read_command
+from raftpay.ledger.ledger import time_after
+from raftpay.ledger.query.recent_history import places_with
+from raftpay.ledger.row import COLUMNS, NOTE, TEXT
+from raftpay.ledger.snapshot.digest import unpack_numbers
+from raftpay.ledger.snapshot.messages import (
+    BlockHead,
+    LedgerHead,
+    LedgerSnapshotVersionError,
+    RowsPart,
+    read_ledger_snapshot,
+)
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.raft.log import REGULAR
+from raftpay.replica.epochs import Epoch, advance
+from raftpay.replica.state_machine import split_epoch
+from raftpay.storage.atomic_files import run_steps, write_file
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.journal import Entry
+from raftpay.storage.overlay import file_in_memory
+from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, decode_list, read_snapshot, snapshot_name
+
+_READ_AT_ONCE: Final = 8
+_NUMERIC_COLUMNS: Final = [column for column in COLUMNS if column.type != TEXT]
+
+
+class _CommandTime(msgspec.Struct, array_like=True):
+    """The first field of a `Command`. Decoding skips the others."""
+
+    time: int
+
+
+_decode_time: Final = msgspec.msgpack.Decoder(_CommandTime).decode
+
+
+@dataclass(frozen=True, slots=True)
+class _FoundRow:
+    number: int
+    timestamp: int
+    flags: int
+
+
+def index_at(backups: BackupRepository, history: BackupHistory, time_ns: int) -> int:
+    """Return the index of the last log entry after which the ledger's time was at most `time_ns`.
+
+    Raises Rejected if the backup does not cover that point, and CorruptionError if the backup is damaged.
+    """
+    return _PointSearch(backups, history).first_entry_after(time_ns).index - 1
+
+
+@contextmanager
+def rebuild_before(
+    backups: BackupRepository,
+    history: BackupHistory,
+    transfer_id: str,
+    scratch: Path | None,
+    sizes: WindowSizes,
+    *,
+    on_damage: Callable[[str], None] | None = None,
+) -> Iterator[RebuiltLedger]:
+    """Rebuild the ledger as it was before the log entry that made this transfer, like `rebuild_ledger`.
+
+    Raises Rejected if the backup does not cover that point, and CorruptionError if the backup is damaged.
+    """
+    with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
+        recipe = _PointSearch(backups, history).recipe_before(transfer_id, RealDisk(Path(folder)))
+        with rebuild_ledger(
+            backups, replace(recipe, downloads=Path(folder)), scratch, sizes, on_damage=on_damage
+        ) as state:
+            yield state
+
+
+class _PointSearch:
+    """Searches one cluster's backup for a point in time."""
+
+    def __init__(self, backups: BackupRepository, history: BackupHistory) -> None:
+        self._backups, self._history, self._states = backups, history, backups.state_list(history)
+        # The first damaged snapshot that the search has passed over. It is reported if the search then fails.
+        self._damage: CorruptionError | None = None
+        self._try_head = cache(self._try_read_head)
+
+    # ---- by time
+
+    def first_entry_after(self, time_ns: int) -> Entry:
+        """Return the entry that takes the ledger's time beyond `time_ns`."""
+        recipe = self._stretch(lambda head: head.time <= time_ns, time_ns)
+        head = None if recipe.snapshot is None else self._try_head(recipe.snapshot)
+        epoch = Epoch() if head is None else head[0]
+        previous: tuple[Entry, bytes] | None = None
+        later: Entry | None = None
+        for entry in self._backups.entries(recipe):
+            if entry.payload[:1] == REGULAR:
+                epoch, command = advance(epoch, entry.payload[1:])
+                if command is not None and _start_time(entry, command) > time_ns:
+                    later = entry
+                    break
+                previous = previous if command is None else (entry, command)
+        # The events of a command get consecutive times, so the point may lie inside the last command that began before.
+        if previous is not None and _end_time(*previous) > time_ns:
+            return previous[0]
+        if later is None:
+            raise self._damage or Rejected(self._not_reached(recipe))
+        return later
+
+    def _stretch(self, is_before: Callable[[LedgerHead], bool], time_ns: int) -> RestoreRecipe:
+        """Return a recipe from the newest snapshot before the point up to the next snapshot, or to a gap in the log.
+
+        `time_ns` is roughly the time of the point. It only guides the search, because the nodes' clocks may be wrong.
+        """
+
+        def is_old_enough(state: SavedState) -> bool:
+            # A damaged snapshot counts as too new, so that the log is read from an older one.
+            head = None if state.snapshot is None else self._try_head(state.snapshot)
+            return state.snapshot is None or (head is not None and is_before(head[1]))
+
+        states = self._states
+        place = states.first(is_old_enough, states.first(lambda state: state.taken_ns <= time_ns))
+        found, newer = states.at(place), (states.at(at) for at in reversed(range(place)))
+        start = 0 if found is None else found.start
+        after = (one.start for one in newer if one and one.snapshot and self._try_head(one.snapshot))
+        return self._history.reach_from(start, next((index for index in after if index > start), self._history.end))
+
+    def _not_reached(self, recipe: RestoreRecipe) -> str:
+        if not recipe.index:
+            return "that was before the first backup, whose log does not reach back so far"
+        return (
+            f"there is no such point in the backups: from entry {recipe.first:,} on they reach to {recipe.index:,}, "
+            "which is before it. "
+        ) + (self._history.cut_off.capitalize() or "Restore without a point in time to have all that was backed up")
+
+    def _try_read_head(self, snapshot: SnapshotObject) -> tuple[Epoch, LedgerHead] | None:
+        """Download only the beginning of a snapshot, and return what it says. Returns None if it is damaged."""
+        name, parts = snapshot_name(snapshot.index, snapshot.term), list[bytes]()
+        try:
+            for part in self._download(name, snapshot.digest):
+                parts.append(part)
+                try:
+                    with _explained(name):
+                        _, chunks = read_snapshot(file_in_memory(name, parts), name, self._history.cluster_id)
+                        epoch, ledger = split_epoch(chunks)
+                        return epoch, read_ledger_snapshot(ledger)[0]
+                except CorruptionError:
+                    continue  # The beginning goes on in the next part.
+            raise CorruptionError(f"{name} in the backup is damaged: it does not begin like a snapshot")
+        except CorruptionError as error:
+            self._damage = self._damage or error
+            return None
+
+    def _download(self, name: str, digest: str) -> Iterator[bytes]:
+        return self._backups.file(self._history, name, digest)
+
+    # ---- by transfer
+
+    def recipe_before(self, transfer_id: str, downloads: RealDisk) -> RestoreRecipe:
+        """Return the recipe for the ledger before this transfer. What is downloaded stays in `downloads`, by digest."""
+        recipe = self._stretch(lambda _: True, self._history.last_ns)
+        row = None if recipe.snapshot is None else self._try_find(recipe.snapshot, transfer_id, downloads)
+        if row is not None and not row.flags & TransferFlag.IMPORTED and " " not in transfer_id:
+            return self._history.recipe(self.first_entry_after(row.timestamp - 1).index - 1)
+        # Only a replay can tell which entry made a transfer that is in no snapshot, or that has an older timestamp.
+        if row is not None:
+            recipe = self._stretch(lambda head: head.movements <= row.number, row.timestamp)
+        if recipe.index < recipe.first:
+            raise self._damage or Rejected(self._not_reached(recipe))
+        return replace(recipe, before=(transfer_id, self._not_reached(recipe)))
+
+    def _try_find(self, snapshot: SnapshotObject, transfer_id: str, downloads: RealDisk) -> _FoundRow | None:
+        """Look a transfer up in a snapshot and its sealed files. Returns None if the transfer came later."""
+        name = snapshot_name(snapshot.index, snapshot.term)
+        run_steps(write_file(downloads, snapshot.digest, self._download(name, snapshot.digest)))
+        with closing(downloads.open(snapshot.digest)) as file, _explained(name):
+            header, chunks = read_snapshot(file, name, self._history.cluster_id)
+            if (row := _try_find_in_snapshot(chunks, transfer_id)) is not None:
+                return row
+        # The oldest files are searched first, because the restore needs all files before the transfer anyway.
+        store, files = ParquetStore(), self._transfer_files(header.files)
+        for first in range(0, len(files), _READ_AT_ONCE):
+            some = files[first : first + _READ_AT_ONCE]
+            for sealed, data in zip(some, parallel_map(self._content, some), strict=True):
+                if (row := _try_find_in_file(store, sealed.name, data, transfer_id)) is not None:
+                    return row
+                run_steps(write_file(downloads, sealed.digest.hex(), [data]))
+        return None
+
+    def _transfer_files(self, files: list[StateFile]) -> list[StateFile]:
+        """Return the sealed files of transfers among a snapshot's files and those that they list, oldest first."""
+        lists = [file for file in files if file.name.endswith(LIST_SUFFIX)]
+        listed = parallel_map(lambda file: decode_list(file.name, self._content(file)), lists)
+        found = (file for some in (*listed, files) for file in some if segments_in([file.name]))
+        return sorted((file for file in found if f"-{TRANSFERS.name}." in file.name), key=lambda file: file.name)
+
+    def _content(self, file: StateFile) -> bytes:
+        return b"".join(self._download(file.name, file.digest.hex()))
+
+
+def _start_time(entry: Entry, command: bytes) -> int:
+    with _explained(f"log entry {entry.index}"):
+        return _decode_time(memoryview(command)[1:]).time
+
+
+def _end_time(entry: Entry, command: bytes) -> int:
+    with _explained(f"log entry {entry.index}"):
+        return time_after(read_command(command))
+
+
+def _try_find_in_snapshot(chunks: Iterable[bytes], transfer_id: str) -> _FoundRow | None:
+    row = 0
+    for part in read_ledger_snapshot(split_epoch(chunks)[1])[1]:
+        if isinstance(part, BlockHead):
+            row = part.first
+        elif isinstance(part, RowsPart):
+            for place in places_with(part.texts[0], transfer_id, is_whole=True):
+                timestamp, flags = (_cell(part, plural, place) for plural in ("timestamps", "flags"))
+                if not flags & NOTE:
+                    return _FoundRow(row + place, timestamp, flags)
+            row += len(part.texts[0])
+    return None
+
+
+def _cell(part: RowsPart, plural: str, place: int) -> int:
+    at, column = next((at, column) for at, column in enumerate(_NUMERIC_COLUMNS) if column.plural == plural)
+    return unpack_numbers(column.type, part.columns[at])[place]
+
+
+def _try_find_in_file(store: ParquetStore, name: str, data: bytes, transfer_id: str) -> _FoundRow | None:
+    manifest = manifest_from_metadata(name, store.about(name, data))
+    table = store.decode(
+        name, data, ExpectedRows(tables_of(manifest.version)[0], manifest.rows.first, manifest.rows.count)
+    )
+    for place in places_with(table.texts["id"], transfer_id, is_whole=True):
+        timestamp, flags = (int(table.numbers[column][place]) for column in ("timestamp", "flags"))
+        if not flags & NOTE:
+            return _FoundRow(table.first + place, timestamp, flags)
+    return None
+
+
+@contextmanager
+def _explained(what: str) -> Iterator[None]:
+    try:
+        yield
+    except LedgerSnapshotVersionError as error:
+        raise FormatVersionError(f"{what}: {error}. Use the release that wrote it, or a newer one") from error
+    except (ValueError, RecursionError) as error:
+        raise CorruptionError(
+            f"{what} in the backup cannot be decoded ({error}). If a newer release wrote it, use that one"
+        ) from error

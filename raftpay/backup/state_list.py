@@ -1,0 +1,78 @@
+"""Searches one cluster's saved states without reading them all. A year of backups has fifty thousand."""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, islice
+
+from raftpay.backup.catalog import SavedState, state_index
+
+
+class StateList:
+    """Gives access to saved states by their place, where place 0 has the newest. It lists and reads them on demand.
+
+    `names` yields the object names of the states of format 2, newest first. `read` returns those of the named states
+    that are readable. `old` holds the states of format 1, which come last. All methods raise StorageError.
+    """
+
+    def __init__(
+        self, names: Iterator[str], read: Callable[[Sequence[str]], list[SavedState]], old: Sequence[SavedState]
+    ) -> None:
+        self._unlisted, self._read = names, read
+        self._old = sorted(old, key=lambda state: state.index, reverse=True)
+        self._names: list[str] = []
+        self._known: dict[str, list[SavedState]] = {}
+
+    def at(self, place: int) -> SavedState | None:
+        """Return the state at this place or, if that is damaged, the next older one. Returns None beyond the oldest."""
+        for at in count(place):
+            if not self._is_listed(at):
+                return next(iter(self._old[at - len(self._names) :]), None)
+            if (name := self._names[at]) not in self._known:
+                self._known[name] = self._read([name])
+            if self._known[name]:
+                return self._known[name][0]
+        raise AssertionError("the loop is endless")
+
+    def first(self, is_old_enough: Callable[[SavedState], bool], near: int = 0) -> int:
+        """Return the first place whose state passes the test, or the place after the oldest state if none does.
+
+        All older states must pass too. The search is fastest if its result is close to the place `near`.
+        """
+
+        def passes(place: int) -> bool:
+            return (state := self.at(place)) is None or is_old_enough(state)
+
+        # The place `low` fails the test or is -1, and the place `high` passes it.
+        low, high, step = near - 1, near, 1
+        while not passes(high):
+            low, high, step = high, high + step, 2 * step
+        while low >= 0 and passes(low):
+            low, high, step = max(-1, low - step), low, 2 * step
+        while high - low > 1:
+            middle = (low + high) // 2
+            low, high = (low, middle) if passes(middle) else (middle, high)
+        return high
+
+    def around(self, place: int, distance: int) -> list[SavedState]:
+        """Return the readable states up to `distance` places from this one, and all states of format 1."""
+        self._is_listed(place + distance)
+        return [*self._read(self._names[max(0, place - distance) : place + distance + 1]), *self._old]
+
+    def oldest(self, count: int) -> list[SavedState]:
+        """Return the readable ones among the oldest `count` states of format 2, and all states of format 1."""
+        self._names += self._unlisted
+        return [*self._read(self._names[-count:]), *self._old]
+
+    def of_entries(self, first: int, last: int) -> list[SavedState]:
+        """Return the readable states of format 2 that describe the ledger after an entry from `first` to `last`."""
+        names = []
+        for place in count():
+            if not self._is_listed(place) or state_index(self._names[place]) < first:
+                break
+            if state_index(self._names[place]) <= last:
+                names.append(self._names[place])
+        return self._read(names)
+
+    def _is_listed(self, place: int) -> bool:
+        """List the names up to this place, and return whether there are so many."""
+        self._names += islice(self._unlisted, max(0, place + 1 - len(self._names)))
+        return place < len(self._names)

@@ -1,0 +1,86 @@
+"""Makes the backup of a ledger with many snapshots and segments, without running a node."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.ledger import Account, Transfer
+from raftpay.raft.log import NO_OP
+from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.server.requests import check_create_accounts, check_create_transfers
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.directory import DataDirectory
+from tests.replica.test_replay import CLUSTER, OPTIONS, SIZES, command, write_snapshot
+
+BOOTSTRAP_ID = 7
+# Entry 2 opens the accounts. Entry FIRST + n has batch n, whose transfers have the times from STEP_NS * (n + 1) on.
+FIRST, STEP_NS = 3, 10_000
+
+
+class CountingStore(FolderStore):
+    """Counts how often each object is read, and how many names are listed in each folder."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.reads, self.listed = Counter[str](), Counter[str]()
+
+    def get(self, name: str) -> bytes | None:
+        self.reads[name] += 1
+        return super().get(name)
+
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
+        found = super().list(folder, after=after, limit=limit)
+        self.listed[folder] += len(found)
+        return found
+
+    def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
+        for found in super().scan(folder, after=after):
+            self.listed[folder] += 1
+            yield found
+
+    def reads_in(self, folder: str) -> dict[str, int]:
+        return {name: count for name, count in self.reads.items() if name.startswith(folder)}
+
+
+def batch(number: int) -> list[Transfer]:
+    return [Transfer(f"t{number:03d}-{at}", "alice", "bob", 7) for at in range(10)]
+
+
+def back_up(
+    path: Path, backups: BackupRepository, batches: Iterable[Sequence[Transfer]], *, snapshot_every: int
+) -> dict[int, str]:
+    """Apply the batches in a data directory, and back it up after each snapshot and at the end.
+
+    Returns the ledger's digest after each entry.
+    """
+    accounts = check_create_accounts(msgspec.msgpack.encode([Account("alice", "EUR"), Account("bob", "EUR")]))
+    payloads = [command(1_000, accounts)]
+    for number, transfers in enumerate(batches, 1):
+        payloads.append(command(STEP_NS * number, check_create_transfers(msgspec.msgpack.encode(transfers))))
+    digests: dict[int, str] = {}
+    with (
+        closing(DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")) as directory,
+        closing(Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica,
+    ):
+        replica.journal.append(1, 1, NO_OP)
+        for index, payload in enumerate(payloads, 2):
+            replica.journal.append(index, 1, payload)
+            replica.machine.apply(index, payload[1:])
+            digests[index] = replica.ledger.state_digest()
+            for segment in replica.ledger.segments():
+                run_steps(replica.archive.seal(segment.rows()))
+                replica.ledger.drop_before(segment.number + 1)
+            if index % snapshot_every == 0:
+                snapshot = replica.machine.snapshot()
+                write_snapshot(replica.snapshots, index, snapshot.files, snapshot.chunks())
+                snapshot.release()
+            if index % snapshot_every == 0 or index == len(payloads) + 1:
+                replica.journal.sync()
+                take_backup(path, backups, lambda index=index: AppliedState(BOOTSTRAP_ID, index, digests[index]))
+    return digests

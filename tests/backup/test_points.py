@@ -1,0 +1,164 @@
+"""A point in time is found exactly, and at a cost that does not depend on what was backed up after it."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup import catalog
+from raftpay.backup.catalog import list_paged
+from raftpay.backup.points import index_at, rebuild_before
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupRepository, SavedState, SnapshotObject
+from raftpay.backup.retention import expire
+from raftpay.backup.stores.store import FolderStore
+from raftpay.errors import CorruptionError, Rejected
+from raftpay.ledger import Transfer, TransferFlag
+from raftpay.storage.journal import Entry
+from tests.backup.ledgers import FIRST, STEP_NS, CountingStore, back_up, batch
+from tests.replica.test_replay import CLUSTER, SIZES
+
+BATCHES, IMPORTED_AT = 66, 24
+LAST = FIRST + BATCHES - 1
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[int, str]]:
+    """A backup with six segments and a snapshot after every fifth entry, and the ledger's digest after each entry."""
+    target, batches = tmp_path_factory.mktemp("backup"), [batch(number) for number in range(BATCHES)]
+    timestamp = STEP_NS * IMPORTED_AT + 500
+    batches[IMPORTED_AT] = [Transfer("imported", "alice", "bob", 1, flags=TransferFlag.IMPORTED, timestamp=timestamp)]
+    backups = BackupRepository(FolderStore(target))
+    return target, back_up(tmp_path_factory.mktemp("n1"), backups, batches, snapshot_every=5)
+
+
+@pytest.fixture
+def store(made: tuple[Path, dict[int, str]]) -> CountingStore:
+    return CountingStore(made[0])
+
+
+def at(store: FolderStore, time_ns: int) -> int:
+    backups = BackupRepository(store)
+    return index_at(backups, backups.history(CLUSTER, is_whole=False), time_ns)
+
+
+def before(store: FolderStore, transfer_id: str, scratch: Path) -> tuple[int, str]:
+    backups = BackupRepository(store)
+    with rebuild_before(backups, backups.history(CLUSTER, is_whole=False), transfer_id, scratch, SIZES) as state:
+        ledger = state.replica.ledger
+        assert state.replica.archive.segments == ledger.boundaries[-1].number
+        return state.index, ledger.state_digest()
+
+
+def test_a_time_means_the_last_entry_whose_events_are_all_that_old(store: CountingStore) -> None:
+    for number in (0, 1, 2, 3, 17, 40, BATCHES - 2):
+        start = STEP_NS * (number + 1)
+        found = [at(store, time_ns) for time_ns in (start - 1, start, start + 8, start + 9)]
+        assert found == [FIRST + number - 1] * 3 + [FIRST + number]
+    assert at(store, 0) == 1
+    assert not store.reads_in("history/")
+    with pytest.raises(Rejected, match=f"they reach to {LAST}"):
+        at(store, STEP_NS * BATCHES + 9)
+
+
+@pytest.mark.parametrize(
+    ("transfer_id", "number"),
+    [("t000-3", 0), ("t019-9", 19), ("imported", IMPORTED_AT), ("t062-0", 62), ("t063-0", 63), ("t065-9", 65)],
+)
+def test_the_ledger_before_a_transfer_is_rebuilt_with_history_that_is_fetched_once(
+    made: tuple[Path, dict[int, str]], store: CountingStore, tmp_path: Path, transfer_id: str, number: int
+) -> None:
+    assert before(store, transfer_id, tmp_path) == (FIRST + number - 1, made[1][FIRST + number - 1])
+
+    assert set(store.reads_in("history/").values()) <= {1}
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_unknown_transfer_is_no_point_in_time(store: CountingStore, tmp_path: Path) -> None:
+    with pytest.raises(Rejected, match=f"they reach to {LAST}"):
+        before(store, "t01", tmp_path)
+
+
+def test_a_point_before_the_retention_period_is_refused(made: tuple[Path, dict[int, str]], tmp_path: Path) -> None:
+    store = FolderStore(Path(shutil.copytree(made[0], tmp_path / "backup")))
+    expire(BackupRepository(store), CLUSTER, keep_days=0, now_ns=2**62)
+
+    with pytest.raises(Rejected, match="before the first backup"):
+        at(store, STEP_NS * 20)
+    for transfer_id in ("t019-0", "imported"):
+        with pytest.raises(Rejected, match="before the first backup"):
+            before(store, transfer_id, tmp_path)
+
+
+def test_damaged_snapshots_are_passed_over_and_named_only_if_the_point_is_lost(
+    made: tuple[Path, dict[int, str]], tmp_path: Path
+) -> None:
+    target = Path(shutil.copytree(made[0], tmp_path / "backup"))
+    for index in (35, 40):
+        next(target.glob(f"snapshots-*/{index:020d}-*")).write_bytes(b"damaged")
+
+    assert [at(FolderStore(target), STEP_NS * (index - 1) - 1) for index in (33, 36, 41, 46)] == [33, 36, 41, 46]
+    next(target.glob(f"log-*/*/*/*/{35:020d}-*")).unlink()
+    with pytest.raises(CorruptionError, match="is damaged"):
+        at(FolderStore(target), STEP_NS * 40)
+
+
+def test_an_earlier_entry_is_rebuilt_from_the_snapshot_before_it(
+    made: tuple[Path, dict[int, str]], store: CountingStore, tmp_path: Path
+) -> None:
+    backups = BackupRepository(store)
+    history = backups.history(CLUSTER, is_whole=False)
+
+    assert [history.recipe(index).first for index in (4, 5, 9, 10, 44, LAST)] == [1, 6, 6, 11, 41, 66]
+    with rebuild_ledger(backups, history.recipe(44), tmp_path, SIZES) as state:
+        assert state.replica.ledger.state_digest() == made[1][44]
+
+
+@pytest.mark.medium
+def test_an_earlier_entry_costs_few_states_and_only_the_log_near_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog, "PAGE_NAMES", 10)
+    backups = BackupRepository(store := CountingStore(tmp_path))
+    for index in range(1, 301):
+        backups.put_entries(CLUSTER, 7, [Entry(index, 1, b"")])
+        snapshot = SnapshotObject(index - index % 2, 1, "")
+        backups.add(
+            SavedState(
+                cluster_id=CLUSTER, founding_id=7, node="", taken_ns=0, index=index, digest="", snapshot=snapshot
+            )
+        )
+    monkeypatch.setattr(catalog.list_paged, "__defaults__", ("", 10))
+
+    recipe = backups.history(CLUSTER, is_whole=False).recipe(151)
+
+    assert [entry.index for entry in backups.entries(recipe)] == [151]
+    assert store.listed[f"log-{CLUSTER}-7.2"] <= 20
+    assert sum(store.reads_in("states/").values()) <= 50
+
+
+def test_a_folder_is_read_at_most_twice_for_a_listing_of_any_length(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "history").mkdir()
+    names = [f"{number:04d}" for number in range(3500)]
+    for name in names:
+        (tmp_path / "history" / name).touch()
+    scans, scandir = list[str](), os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: scans.append(path) or scandir(path))
+
+    assert [name for name, _ in list_paged(FolderStore(tmp_path), "history", page=8)] == names
+    assert len(scans) == 2
+
+
+def test_old_records_of_verifications_are_not_listed(tmp_path: Path) -> None:
+    day_ns, store = 86_400 * 10**9, CountingStore(tmp_path)
+    for day in range(1, 101):
+        store.put_new(f"verified-{CLUSTER}-7/{day * day_ns:020d}-1", b"")
+
+    found = [BackupRepository(store, clock_ns=lambda d=d: d * day_ns).verified_ns(CLUSTER, 7) for d in (101, 130)]
+
+    assert found == [100 * day_ns] * 2
+    assert store.listed.total() <= 15
+    assert BackupRepository(store, clock_ns=lambda: 999 * day_ns).verified_ns(CLUSTER, 7) == 100 * day_ns
