@@ -3,9 +3,11 @@
 A node returns a large sum in parts (ledger/query/report_queries.py), and BalanceAggregator adds them up.
 """
 
+import asyncio
 import re
 import time
 from calendar import monthrange
+from collections.abc import AsyncIterator
 from datetime import date
 from operator import add
 from typing import Final, Unpack
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 
 from raftpay import protocol as rows
 from raftpay.client.arguments import invalid
+from raftpay.client.balance_pages import BalancePages, ListingSizes
 from raftpay.client.core import ClientCore, How
 from raftpay.client.datetimes import in_nanoseconds
 from raftpay.errors import Rejected
@@ -24,6 +27,7 @@ from raftpay.protocol import BalancesRequest, LedgerClock, Operations
 
 # The cursor of a balance report is "POSITION.NAME": a ledger position, and the previous page's last group in hex.
 _CURSOR: Final = re.compile(r"([0-9a-f-]+)\.((?:[2-7][0-9a-f])+)")
+_SIZES: Final = ListingSizes()
 
 
 class BalanceAggregator:
@@ -61,6 +65,17 @@ class BalanceAggregator:
         return BalanceSheet(items, until and f"{part.position}.{until.encode().hex()}", part.position, part.time)
 
 
+def first_page_query(query: BalancesQuery) -> BalancesQuery:
+    """Return the query for the first page of `iter_balance_pages`. Raises Rejected for an invalid query."""
+    BalanceAggregator(query)
+    return replace(query, limit=query.limit or _SIZES.page_lines)
+
+
+def later_pages(query: BalancesQuery, first: BalanceSheet, sizes: ListingSizes = _SIZES) -> BalancePages:
+    """Return what lists the `first` page of a query and all later ones. That page must have a cursor."""
+    return BalancePages(first.items, BalanceAggregator(replace(query, cursor=first.cursor)).request, sizes)
+
+
 class ReportMethods(ClientCore):
     """The part of AsyncClient that produces financial reports and closes accounting periods."""
 
@@ -74,6 +89,21 @@ class ReportMethods(ClientCore):
         while sheet is None:
             sheet = aggregator.take(await self._ask(Operations.balances, aggregator.request, **how))
         return sheet
+
+    async def iter_balance_pages(self, query: BalancesQuery, **how: Unpack[How]) -> AsyncIterator[list[GroupTotals]]:
+        """Yield all items of `balances` in order, as lists of varying length. Use it for millions of groups.
+
+        Each page of `balances` reads all accounts, whereas this reads them only a few times. It keeps up to 64 MiB.
+        """
+        first = await self.balances(first_page_query(query), **how)
+        if not first.cursor:
+            yield first.items
+            return
+        pages = later_pages(query, first)
+        while pages.request is not None:
+            for page in pages.take(await self._ask(Operations.balances, pages.request, **how)):
+                yield page
+                await asyncio.sleep(0)
 
     async def value_transfers(self, query: ValueQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's statement by value date. A page can be empty although more pages follow."""

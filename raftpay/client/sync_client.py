@@ -20,7 +20,7 @@ from raftpay.client.core import arguments_from_env
 from raftpay.client.creation import EventCreation
 from raftpay.client.outcomes import Outcome, Outcomes, ResultKind
 from raftpay.client.reads import items_of
-from raftpay.client.reports import BalanceAggregator
+from raftpay.client.reports import BalanceAggregator, first_page_query, later_pages
 from raftpay.client.runner import ClientCall, LoopRunner
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import NotCommitted, Rejected
@@ -35,6 +35,7 @@ from raftpay.ledger import (
     Change,
     CreateAccountResult,
     CreateTransferResult,
+    GroupTotals,
     HoldsQuery,
     Transaction,
     Transfer,
@@ -327,6 +328,17 @@ class Client:
             )
             sheet = aggregator.take(part)
         return sheet
+
+    def iter_balance_pages(self, query: BalancesQuery, **how: Unpack[How]) -> Iterator[list[GroupTotals]]:
+        """Yield all items of `balances` in order, as lists of varying length. Use it for millions of groups."""
+        first = self.balances(first_page_query(query), **how)
+        if not first.cursor:
+            yield first.items
+            return
+        pages = later_pages(query, first)
+        while (request := pages.request) is not None:
+            ask = partial(AsyncClient._ask, operation=Operations.balances, request=request, **how)
+            yield from pages.take(self._run(ask, how.get("deadline_s")))
 
     value_transfers = _blocking(AsyncClient.value_transfers)
     related_transfers = _blocking(AsyncClient.related_transfers)

@@ -1,11 +1,12 @@
 """Sums, statements by value date and the period lock give the same in Python, over HTTP and on the command line."""
 
+import asyncio
 import csv
 from datetime import date, datetime, timedelta
 
 import pytest
 
-from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag, ValueQuery
+from raftpay import Account, AsyncClient, BalancesQuery, PeriodLock, Transfer, TransferFlag, ValueQuery
 from raftpay.app.bulk_sender import send
 from raftpay.app.periods import Period
 from raftpay.app.statement import Statement
@@ -246,3 +247,16 @@ def test_a_story_tells_why_a_payment_was_declined(web):
     told = raftpay("transfer", "show", "declined").stderr
     assert "credit_account_not_found" in told
     assert "may still arrive" not in told
+
+
+def test_both_clients_list_all_groups_after_a_short_first_page(client, cluster):
+    query = BalancesQuery(depth=2, limit=1)
+
+    async def listed():
+        async with AsyncClient(cluster.addresses) as other:
+            return [line async for page in other.iter_balance_pages(query) for line in page]
+
+    whole = client.balances(BalancesQuery(depth=2)).items
+
+    assert len(whole) > 2
+    assert [line for page in client.iter_balance_pages(query) for line in page] == asyncio.run(listed()) == whole

@@ -7,7 +7,7 @@ import io
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Any, Final
 
 import click
@@ -86,18 +86,24 @@ def balances(
         query = sums_as_of(BalancesQuery(prefix, depth, position=position, limit=limit), at, by_value=by == "value")
     with open_client(settings, follows_switch=True) as client:
         lock = client.period()
-        sheet = client.balances(query)
-    finality = sums_finality(lock, query)
-    notice = printed_notice(lock, finality)
-    if form == "csv":
-        emit_csv(GROUP_COLUMNS, (group_cells(line, decimals(line.currency)) for line in sheet.items))
-        if notice and not finality.is_final:
-            say(notice)
-    else:
-        lines = [{**asdict(line), "balance": line.balance} for line in sheet.items]
-        value = {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
-        emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, notice) if lines else [])
-    if not sheet.items:
+        finality = sums_finality(lock, query)
+        notice = printed_notice(lock, finality)
+        if form == "csv":
+            pages = client.iter_balance_pages(query)
+            found = next(pages)
+            emit_csv(
+                GROUP_COLUMNS,
+                (group_cells(one, decimals(one.currency)) for one in chain(found, chain.from_iterable(pages))),
+            )
+            if notice and not finality.is_final:
+                say(notice)
+        else:
+            sheet = client.balances(query)
+            found = sheet.items
+            lines = [{**asdict(line), "balance": line.balance} for line in found]
+            value = {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
+            emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, notice) if lines else [])
+    if not found:
         say(f"There {'was' if at else 'is'} no account" + (f" that begins with {prefix!r}." if prefix else "."))
     return ExitCode.OK
 

@@ -2,11 +2,11 @@
 
 from collections.abc import AsyncGenerator
 from datetime import date
-from typing import Annotated, Final
+from typing import Annotated
 
 from aiohttp import web
 from msgspec import Meta, Struct
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from raftpay.app.periods import Finality, sums_as_of, sums_finality
 from raftpay.app.view_cache import units_for
@@ -24,9 +24,6 @@ from raftpay.money.units import decimals_of
 from raftpay.payments.csv_export import GROUP_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
-# A CSV download fetches this many account groups per query. It is large because each query scans all accounts.
-_GROUPS_PER_PAGE: Final = 8190
-
 
 class SumsParams(ApiInput, frozen=True):
     prefix: Annotated[str, Meta(max_length=ID_LENGTH_MAX, description="Of the accounts' ids.")] = ""
@@ -38,7 +35,7 @@ class SumsParams(ApiInput, frozen=True):
     by: ByDate = "booking"
     position: Annotated[str, Meta(description="Of an earlier answer, to read the same state of the ledger.")] = ""
 
-    async def query(self, call: ApiCall, limit: int, cursor: str = "") -> tuple[BalancesQuery, Finality]:
+    async def query(self, call: ApiCall, limit: int | None, cursor: str = "") -> tuple[BalancesQuery, Finality]:
         ledger_query = BalancesQuery(self.prefix, self.depth, position=self.position, limit=limit, cursor=cursor)
         if not self.at:
             return ledger_query, Finality()
@@ -113,13 +110,12 @@ async def get_balances_csv(call: ApiCall, query: SumsParams) -> web.StreamRespon
 
     async def pieces(ledger_query: BalancesQuery) -> AsyncGenerator[bytes]:
         head = encode_csv([GROUP_COLUMNS])
-        while head or ledger_query.cursor:
-            sheet = await call.client.balances(ledger_query)
-            units = await units_for(call.client, [line.currency for line in sheet.items])
-            yield head + encode_csv(group_cells(line, decimals_of(line.currency, units)) for line in sheet.items)
-            head, ledger_query = b"", replace(ledger_query, cursor=sheet.cursor)
+        async for lines in call.client.iter_balance_pages(ledger_query):
+            units = await units_for(call.client, [line.currency for line in lines])
+            yield head + encode_csv(group_cells(line, decimals_of(line.currency, units)) for line in lines)
+            head = b""
 
-    first, finality = await query.query(call, _GROUPS_PER_PAGE)
+    first, finality = await query.query(call, None)
     mark_finality(call, finality)
     return await download(call, CSV, pieces(first))
 
