@@ -165,6 +165,9 @@ class LimitsConfig:
     request_timeout_s: float = _setting(5.0, 0.05, 600.0)
     # A stopping node waits up to this many seconds for requests in flight, and then up to as many for a snapshot.
     stop_timeout_s: float = _setting(5.0, 0.0, 600.0)
+    # These two quotas are off at 0.
+    accounts_max: int = _setting(0, 0, 2**31)
+    open_holds_max: int = _setting(0, 0, 2**48)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

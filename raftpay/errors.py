@@ -227,6 +227,7 @@ class Rejected(ClientError):
         `role`: the caller's role or account prefix does not allow this.
         `field`: an argument is invalid.
         `limit`: the request, or its answer, is too large.
+        `quota`: it would exceed the quota on accounts or open holds. Send it again once there is room.
         `unsupported`: a node runs a release that lacks this feature. Upgrade all nodes.
         `restored`, `cursor`: see BooksRestored and CursorLost.
         `usage`: the client is closed, or cannot be used from here.

@@ -51,7 +51,8 @@ SYMPTOMS = {
     "SlowLink": ("raftpay_peer_round_trip_min_seconds", "0.05", "0.2"),
     "LossyLink": ("raftpay_peer_retransmits_total", "0+1", "0+500"),
     "DiskFilling": ("raftpay_disk_free_bytes", "800000-1", "800000-5000"),
-    "MemoryFilling": ("raftpay_memory_free_bytes", "1000", "10"),
+    "MemoryFilling": ("raftpay_memory_free_bytes", "900", "10"),
+    "LedgerOutgrowsMemory": ("raftpay_accounts", "50", "5000000"),
     "ClockOff": ("raftpay_clock_offset_seconds", "0.1", "-60"),
     "Damage": ("raftpay_damaged", "0", "1"),
     "CertificateExpiring": ("raftpay_certificate_left_seconds", "9000000", "90000"),
@@ -62,6 +63,7 @@ BESIDES = {
     "raftpay_peer_round_trip_usual_seconds": "0.05",
     "raftpay_disk_bytes": "1000000",
     "raftpay_memory_bytes": "1000",
+    "raftpay_open_holds": "0",
     "raftpay_uptime_seconds": "5000",
     "raftpay_sample_age_seconds": "0.5",
 }

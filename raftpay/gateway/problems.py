@@ -65,6 +65,7 @@ KINDS: Final[dict[str, tuple[int, Happened, Retry]]] = {
     "method": (405, "not_this_time", "never"),
     "slow_request": (408, "not_this_time", "same_id"),
     "restored": (409, "not_this_time", "never"),
+    "quota": (409, "not_this_time", "same_id"),
     "cursor": (410, "not_this_time", "never"),
     "precondition": (412, "not_this_time", "never"),
     "limit": (413, "not_this_time", "never"),

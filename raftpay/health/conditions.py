@@ -20,6 +20,7 @@ from raftpay.wire.tls import EXPIRY_WARNING_S
 
 STOPPED: Final = "Payments have stopped."
 CLOCK_OFF_S_MAX: Final = 1.0
+LARGE_LEDGER: Final = 100_000
 
 # This PromQL selects the `up` series of all nodes, either by their job name or by their pod's label.
 _NODES_UP: Final = '(up{job=~"raftpay.*", job!~".*(gateway|relay).*"} or up{app="raftpay"})'
@@ -402,6 +403,27 @@ CONDITIONS: Final = {
         when="Under a tenth is left, or it outgrows the others and will soon have none. The alert warns at a sixth.",
         effect="When none is left, the system swaps or ends the node.",
         cause=Cause.MEMORY_FILLING,
+    ),
+    "ledger_outgrows_memory": HealthCondition(
+        "the ledger is outgrowing the memory of {node}",
+        Alert(
+            "LedgerOutgrowsMemory",
+            "30m",
+            "raftpay_memory_free_bytes < raftpay_memory_bytes "
+            f"and raftpay_accounts + raftpay_open_holds >= {LARGE_LEDGER}",
+        ),
+        "Give all nodes more memory, one at a time. To stop the growth, set `accounts_max` and `open_holds_max`.",
+        when=f"It has {LARGE_LEDGER:,} accounts and open holds or more, and uses over half of the memory it can get.",
+        effect="To catch up from a snapshot, a node needs room for a second copy of the ledger.",
+        cause=Cause.MEMORY_FILLING,
+    ),
+    "quota_filling": HealthCondition(
+        "a quota is nearly used up",
+        Alert("QuotaFilling", "5m"),
+        "Find out who opens them. If that is intended, check the nodes' memory, and raise the quota in `[limits]`.",
+        when=f"Accounts or open holds have reached {status_checks.QUOTA_WARNING_PERCENT}% of the leader's quota.",
+        effect="At the quota, new ones are refused. Other payments go on.",
+        check=status_checks.quota_filling,
     ),
     "clock": HealthCondition(
         "the clock of {node} is wrong",

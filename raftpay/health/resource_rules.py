@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftpay.health import BACKUP_BEHIND_S_MAX, backup_problem
-from raftpay.health.conditions import CLOCK_OFF_S_MAX, finding
+from raftpay.health.conditions import CLOCK_OFF_S_MAX, LARGE_LEDGER, finding
 from raftpay.health.findings import Cause, Finding, size, span
 from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import Sample
@@ -85,7 +85,7 @@ def _low_since(moment: ClusterMoment, node: ObservedNode, indicator: str, low: f
 
 
 def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
-    """Report nodes with little free memory, and nodes whose memory use grows fast enough to exhaust it."""
+    """Report nodes that have little free memory, will soon exhaust it, or have too little for a large ledger."""
     for node in moment.nodes:
         sample = moment.latest(node)
         if sample is None or sample.memory_bytes is None or (free := sample.memory_free_bytes) is None:
@@ -112,6 +112,18 @@ def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
                 break
         if why:
             yield finding("memory_filling", node.name, evidence, since_s=since_s, why=[why])
+        elif (
+            (status := moment.status(node))
+            and status.accounts + status.pendings >= LARGE_LEDGER
+            and _is_half_full(moment, node)
+        ):
+            evidence += f" The ledger has {status.accounts:,} accounts and {status.pendings:,} open holds."
+            yield finding("ledger_outgrows_memory", node.name, evidence, why=["less is left than it uses"])
+
+
+def _is_half_full(moment: ClusterMoment, node: ObservedNode) -> bool:
+    """Return whether the node has used over half of its memory for a minute. Sealing takes more only briefly."""
+    return all((one.memory_free_bytes or 0) < (one.memory_bytes or 0) for one in moment.recent(node, 60))
 
 
 def _growth(moment: ClusterMoment, node: ObservedNode, seconds: float) -> float | None:

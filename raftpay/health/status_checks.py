@@ -16,6 +16,7 @@ from raftpay.times import utc_text
 # relay, if there were one, would have taken over after 20 seconds.
 RELAY_SILENT_S_MAX: Final = 60.0
 RELAY_LAG_S_MAX: Final = 300.0
+QUOTA_WARNING_PERCENT: Final = 80
 
 
 def takes_payments(status: NodeStatus) -> bool:
@@ -134,6 +135,15 @@ def relay_absent(status: NodeStatus) -> str:
         f"The last report for {one.name} came {span(one.silent_s)} ago, from {one.host}"
         for one in _endpoints(status)
         if one.state != "stopped" and one.silent_s > RELAY_SILENT_S_MAX
+    )
+
+
+def quota_filling(status: NodeStatus) -> str:
+    quotas = ("accounts", status.accounts, status.accounts_max), ("open holds", status.pendings, status.open_holds_max)
+    return ". ".join(
+        f"There are {count:,} {noun} of at most {limit:,}" + (", so new ones are refused" if count >= limit else "")
+        for noun, count, limit in quotas
+        if status.leads and limit and 100 * count >= QUOTA_WARNING_PERCENT * limit
     )
 
 

@@ -114,6 +114,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_synchronous: whether entries are applied only once they are in the backup target. On a standby, or in a restored
         ledger that is not open yet, this describes the cluster that the ledger comes from.
     synchronous_waits_for_upgrade: whether the node's file asks for that mode, but a member does not know it.
+    accounts_max, open_holds_max: the quotas in the node's file, or 0 for none. Those of the leader apply.
     failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
     """
 
@@ -170,6 +171,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_synchronous: bool = False
     synchronous_waits_for_upgrade: bool = False
     losses: list[LossInfo] = []
+    accounts_max: int = 0
+    open_holds_max: int = 0
     data_directory: str
     pid: int
 

@@ -31,9 +31,10 @@ FORBIDDEN: Final = "forbidden"
 RESTORED: Final = "restored"
 METHOD_NOT_FOUND: Final = "method_not_found"
 PROTOCOL: Final = "protocol"
-# These two codes also mean that the request had no effect. The part after the slash gives the exact reason.
+# These codes also mean that the request had no effect. The part after the slash gives the exact reason.
 BAD_TOKEN: Final = f"{FORBIDDEN}/token"
 UNSUPPORTED: Final = f"{INVALID}/unsupported"
+QUOTA: Final = f"{INVALID}/quota"
 # With this code the request may have taken effect, or still may.
 UNKNOWN: Final = "unknown"
 

@@ -40,6 +40,7 @@ from raftpay.server.account_scope import TransferVisibility, reversed_on_conditi
 from raftpay.server.callers import may_backdate, may_force, with_current_rights
 from raftpay.server.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, CallProxy
 from raftpay.server.group_commit import TOO_EARLY, GroupCommit
+from raftpay.server.quotas import Quotas
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.requests import CheckedRequest
 from raftpay.server.write_replies import ReceiptCall
@@ -148,6 +149,7 @@ class LimitedWrites:
         self._group_commit, self._reads = group_commit, reads
         self._size_bytes_max = config.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
         self._claims = HoldClaims(replica.ledger)
+        self._quotas = Quotas(config.limits, replica, group_commit, reads)
 
     @property
     def _knows_callers(self) -> bool:
@@ -157,7 +159,7 @@ class LimitedWrites:
     def create_accounts(self, call: Call, request: CheckedRequest) -> None:
         def in_turn() -> Slices[None]:
             yield from ()
-            self._group_commit.submit(call, request)
+            self._quotas.submit(call, request)
 
         if request.is_dated and self._refuses_dates(call):
             return
@@ -165,7 +167,7 @@ class LimitedWrites:
             # A limited caller's transfers are checked in the query queue. Use that queue too, to keep their order.
             self._reads.submit_local(call, in_turn())
         else:
-            self._group_commit.submit(call, request)
+            self._quotas.submit(call, request)
 
     def _check_loss_is_open(self) -> None:
         if not any(loss.is_open for loss in losses_of(self._machine.epoch, self._ledger.settings)):
@@ -182,7 +184,7 @@ class LimitedWrites:
         call = ReceiptCall(call, request, self._ledger, self._reads)
         prefix = with_current_rights(call.caller, self._ledger.access).accounts
         if not prefix:
-            self._group_commit.submit(call, request)
+            self._quotas.submit(call, request)
         elif not self.refuses_early(call, request.feature):
             self._take_limited(call, request, prefix)
 
@@ -232,11 +234,11 @@ class LimitedWrites:
         elif access and not self._knows_callers and (prefixes := self._prefixes_at_stake(request)):
             events = transfers_in(request)
             if not (holds := _holds(events, prefixes)):
-                self._group_commit.submit(call, request)
+                self._quotas.submit(call, request)
             elif write := self._claim(call, events, holds, ""):
                 self._submit(write, request)
         else:
-            self._group_commit.submit(call, request)
+            self._quotas.submit(call, request)
 
     def _take_limited(self, call: Call, request: CheckedRequest, prefix: str) -> None:
         if self._knows_callers:
@@ -280,7 +282,7 @@ class LimitedWrites:
             call.shown = visibility.shown
             self._submit(call, request)
         else:
-            self._group_commit.submit(call, request)
+            self._quotas.submit(call, request)
 
     def _refunded_in_trial(self, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
         """Return other callers' accounts that the request's conditional reversals would credit."""
@@ -346,7 +348,7 @@ class LimitedWrites:
                 write.refuse(TOO_LARGE, "these holds do not fit into one log entry (message_bytes_max): send fewer")
                 return
             request = replace(request, size_bytes=size_bytes, event_count=count, encoded_at=write.encoded_at)
-        self._group_commit.submit(write, request)
+        self._quotas.submit(write, request)
 
 
 def _holds(events: Sequence[Transfer], prefixes: tuple[str, ...]) -> list[int]:

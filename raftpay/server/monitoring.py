@@ -152,6 +152,13 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
         ("backup_is_damaged", "Whether it has found damage there that it cannot repair", shipping and shipping.damage),
     ):
         yield GaugeMetricFamily(f"raftpay_{name}", meaning, bool(flag))
+    for name, meaning, count in (
+        ("accounts", "Accounts in the ledger", status.accounts),
+        ("accounts_max", "The quota on accounts, or 0", status.accounts_max),
+        ("open_holds", "Holds that are open", status.pendings),
+        ("open_holds_max", "The quota on open holds, or 0", status.open_holds_max),
+    ):
+        yield GaugeMetricFamily(f"raftpay_{name}", meaning, count)
     ledger = GaugeMetricFamily("raftpay_ledger_info", "Which ledger this node keeps", labels=["bootstrap_id"])
     if status.founding_id:
         ledger.add_metric([f"{status.founding_id:x}"], 1)

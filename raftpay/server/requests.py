@@ -22,7 +22,7 @@ from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger.command_codec import HAS_METADATA, HAS_VALUE_DATE, encode_events, scan_transactions, scan_transfers
 from raftpay.ledger.fields import is_valid_metadata
 from raftpay.ledger.ledger import version_of
-from raftpay.ledger.row import CARD_FLAGS, CONTINUING, FORCED, TARGETED
+from raftpay.ledger.row import CARD_FLAGS, CONTINUING, FORCED, PENDING, TARGETED
 from raftpay.ledger.system_rows import successors_max
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
@@ -222,6 +222,8 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     # True if the request is accepted even while disks are full, using their reserved space.
     is_urgent: bool = False
     is_forced: bool = False
+    # True if one of the events places a hold.
+    has_holds: bool = False
     # True if one of the events has a value date or is imported.
     is_dated: bool = False
     # True if the client is resending payments that a restore lost. A refusal then leaves their ids unused.
@@ -264,7 +266,9 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
             if flags & CONTINUING and 2 * count > BATCH_EVENTS_MAX:
                 check_rows(count, successors_max(_transfers_decoder.decode(events)))
             return _checked(encoded, count, flags=flags)
-        return CheckedRequest(msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED)
+        return CheckedRequest(
+            msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED, has_holds=bool(flags & PENDING)
+        )
     try:
         check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)
@@ -302,11 +306,13 @@ BATCH_CHECKS: Final[dict[object, Callable[[Buffer], CheckedRequest]]] = {
 
 
 def _flags_of(events: Sequence[Transfer]) -> int:
-    """Return those flags that occur in any of the events and need a newer command version or a special right."""
+    """Return those flags that occur in any of the events and need a newer command version, a right or a quota."""
     flags = 0
     for event in events:
         flags |= (
-            event.flags & _CHECKED_FLAGS | HAS_METADATA * bool(event.metadata) | HAS_VALUE_DATE * bool(event.value_date)
+            event.flags & (_CHECKED_FLAGS | PENDING)
+            | HAS_METADATA * bool(event.metadata)
+            | HAS_VALUE_DATE * bool(event.value_date)
         )
     return flags
 
@@ -406,6 +412,7 @@ def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 
         heavy_kib=heavy,
         successors=min(event_count, BATCH_EVENTS_MAX - event_count) if flags & CONTINUING else 0,
         is_forced=bool(flags & FORCED),
+        has_holds=bool(flags & PENDING),
         is_dated=bool(flags & (HAS_VALUE_DATE | _IMPORTED)),
     )
 

@@ -122,6 +122,14 @@ class StatusReporter:
             peer.name, peer.is_connected, peer.match_index, peer.is_voter, _seconds(clock_offset_ns), is_spare
         )
 
+    def _expiring_clients(self) -> list[ExpiringClient]:
+        tls, access = self._raft.options.tls, self._ledger.access
+        return [
+            ExpiringClient(name, left_s)
+            for left_s, name in ([] if tls is None else tls.expiring_clients())
+            if name not in access or access[name].role
+        ]
+
     def status(self, refusal: str = "") -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.cross_checks.clocks.offsets_ns()
         leader, tls = raft.leader, raft.options.tls
@@ -154,6 +162,8 @@ class StatusReporter:
             accounts=ledger.account_count,
             transfers=ledger.transfer_count,
             pendings=ledger.pending_count,
+            accounts_max=self._config.limits.accounts_max,
+            open_holds_max=self._config.limits.open_holds_max,
             uptime_s=time.monotonic() - self._started,
             has_quorum=raft.has_quorum,
             peers=[self._peer(peer, clocks.get(peer.name)) for peer in raft.peers()],
@@ -175,11 +185,7 @@ class StatusReporter:
             failed_entry=str(self._replica.failed_entry or ""),
             upgrade_held_by=raft.upgrade_holders,
             is_disk_full=raft.is_disk_full,
-            expiring_clients=[
-                ExpiringClient(name, left_s)
-                for left_s, name in ([] if tls is None else tls.expiring_clients())
-                if name not in ledger.access or ledger.access[name].role
-            ],
+            expiring_clients=self._expiring_clients(),
             expiring_tokens=expiring_tokens(ledger, max(ledger.time, raft.cross_checks.clocks.agreed_ns or 0)),
             relays=self._relays.endpoints(),
             ancestors=self._ancestors(),

@@ -52,6 +52,11 @@ SICK = {
     "disk full": (lambda s: s.says("n1", refusal="its disk is full. Free some space"), "n1", "disk_filling"),
     "leak": (lambda s: s.change("n3", memory_bytes=lambda t: 10**8 + t * 10**7), "n3", "memory_filling"),
     "little memory": (lambda s: s.change("n3", memory_free_bytes=10**7), "n3", "memory_filling"),
+    "large ledger": (
+        lambda s: s.says(ALL, accounts=10**7).change("n3", 0, memory_bytes=3 * 10**9, memory_free_bytes=2 * 10**9),
+        "n3",
+        "memory_filling",
+    ),
     "down": (lambda s: s.down("n2"), "n2", "node_down"),
     "crash loop": (restarting, "n2", "node_down"),
     "no leader": (
@@ -98,6 +103,9 @@ REPORTED = [
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
     ("backup_not_synchronous", 0, lambda s: s.says(ALL, synchronous_waits_for_upgrade=True)),
     ("upgrade_held", 0, lambda s: s.says(ALL, upgrade_held_by=["n2"])),
+    ("quota_filling", 0, lambda s: s.says(ALL, accounts=800, accounts_max=1000)),
+    ("quota_filling", 0, lambda s: s.says(ALL, pendings=10, open_holds_max=10)),
+    (None, 0, lambda s: s.says(ALL, accounts=799, accounts_max=1000, pendings=5000)),
     ("disk_full", 0, lambda s: s.says("n2", is_disk_full=True)),
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
     ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
@@ -137,6 +145,9 @@ REPORTED = [
 
 HARMLESS = {
     "calm": lambda s: s,
+    "a large ledger that needs more memory for a moment": lambda s: s.says(ALL, accounts=10**7).change(
+        "n3", 115, memory_bytes=3 * 10**9, memory_free_bytes=2 * 10**9
+    ),
     "a hiccup": lambda s: s.change("n2", 115, 118, stalled=0.9, **SLOW_FSYNC),
     "three times next to nothing": lambda s: s.change(ALL, 0, fsync_s=1e-5, fsync_mean_s=1e-5).change(
         "n2", fsync_s=3e-4, fsync_mean_s=3e-4

@@ -171,6 +171,8 @@ class Payer:
             if RESTORED_ADVICE in str(error):
                 self._work.note_loss(program)
                 return None
+            if isinstance(error, Rejected) and error.code == "quota":
+                return None if program.rng.random() < 0.5 else False
             if isinstance(error, Rejected):
                 raise  # The request was valid, so a rejection is a bug.
             gives_up = isinstance(error, NotCommitted) and program.rng.random() < GIVE_UP_SHARE

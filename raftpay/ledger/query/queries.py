@@ -163,6 +163,9 @@ class Queries:
         rows = map(accounts.rows.get, ids)
         return [None if row is None else accounts.record(row) for row in rows]
 
+    def has_account(self, account_id: str) -> bool:
+        return account_id in self._tables.accounts.rows
+
     def currency_of(self, account_id: str) -> str:
         accounts = self._tables.accounts
         return accounts.currencies[accounts.rows[account_id]]
@@ -275,6 +278,12 @@ class Queries:
         """Return those ids that were refused earlier and can never be used again."""
         refusals = yield from self._history.refusals(ids)
         return {id_ for id_, refusal in zip(ids, refusals, strict=True) if refusal is not None}
+
+    def taken_among(self, ids: Sequence[str]) -> Slices[set[str]]:
+        """Return those ids that a transfer or a transaction has, or that a refusal has spent."""
+        taken = set[str]()
+        yield from self._history.visit(ids, lambda row: taken.add(row.id))
+        return taken | (yield from self.failed_among([id_ for id_ in ids if id_ not in taken]))
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=False)

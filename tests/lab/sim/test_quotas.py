@@ -1,0 +1,27 @@
+"""A cluster with a quota on open holds keeps all its promises under faults."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftpay.lab.sim import settings
+from raftpay.lab.sim.client_history import ClientHistory
+from raftpay.lab.sim.simulation import SimPlan, simulate
+
+pytestmark = pytest.mark.usefixtures("simulator")
+
+
+def test_refusals_for_the_quota_break_no_promise(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settings, "LIMITS", replace(settings.LIMITS, open_holds_max=8))
+    by_error, codes = ClientHistory.by_error, []
+
+    def watched(history, transfers, error):
+        codes.append(getattr(error, "code", ""))
+        by_error(history, transfers, error)
+
+    monkeypatch.setattr(ClientHistory, "by_error", watched)
+
+    outcomes = [simulate(SimPlan(seed)) for seed in range(20_000, 20_003)]
+
+    assert [(outcome.violation, outcome.what) for outcome in outcomes if outcome.violation] == []
+    assert "quota" in codes
