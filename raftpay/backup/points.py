@@ -27,7 +27,6 @@ from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.ledger import time_after
 from raftpay.ledger.query.recent_history import places_with
 from raftpay.ledger.row import COLUMNS, NOTE, TEXT
-from raftpay.ledger.snapshot.digest import unpack_numbers
 from raftpay.ledger.snapshot.messages import (
     BlockHead,
     LedgerHead,
@@ -36,6 +35,7 @@ from raftpay.ledger.snapshot.messages import (
     read_ledger_snapshot,
 )
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.tables.account_columns import unpack_numbers
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import Epoch, advance
 from raftpay.replica.state_machine import split_epoch

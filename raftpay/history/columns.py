@@ -33,6 +33,7 @@ from raftpay.ledger.row import (
     VOID,
     Column,
     columns_of,
+    has_values,
     joined_texts,
 )
 from raftpay.ledger.sealed_history import SegmentRows
@@ -315,17 +316,18 @@ class SegmentColumns:
 
 def segment_of(rows: SegmentRows) -> SegmentColumns:
     """Convert a complete segment of the ledger to columns. It is safe to call this from a background thread."""
-    has_callers = any(rows.accounts.callers) or any(rows.accounts.first_rows) or any(rows.accounts.metadata)
+    has_callers = any(map(has_values, (rows.accounts.callers, rows.accounts.metadata)))
+    has_callers = has_callers or bool(np.asarray(rows.accounts.first_rows).any())
     has_callers = has_callers or any(refusal != NO_REFUSAL for refusal in rows.refusals)
     version = max(rows.cells.version, CALLERS_VERSION if has_callers else FIRST_VERSION)
     table, of_accounts, of_failed = tables_of(version)
     cells = {column.name: getattr(rows.cells, column.plural) for column in sealed_columns(version)}
     numbers = {name: _numbers(cells[name], dtype) for name, dtype in table.numbers.items() if name not in BALANCES}
     moves = moves_of(numbers["debit"], numbers["credit"])
-    balances = balances_of(moves.accounts, [_numbers(column, "<i8") for column in rows.opening])
+    moved = array("i", moves.accounts.astype(np.int32).tobytes())
+    balances = np.array([_numbers(column, "<i8") for column in rows.opening.balances(moved)], "<i8")
     numbers |= replay(numbers, moves, balances)
-    closing = balances_of(moves.accounts, [_numbers(column, "<i8") for column in rows.closing])
-    if not np.array_equal(balances, closing):
+    if not all(map(np.array_equal, balances, map(np.asarray, rows.closing.balances(moved)))):
         raise AssertionError("the segment's rows do not lead from its opening to its closing")
     transfers = TableColumns(table, rows.first, {name: cells[name] for name in table.texts}, numbers)
     accounts = rows.accounts
@@ -353,10 +355,15 @@ def segment_of(rows: SegmentRows) -> SegmentColumns:
 
 def _columns(table: TableSchema, first: int, cells: dict[str, Any]) -> TableColumns:
     """Build a table from the columns in `cells` that its schema names. Other columns are ignored."""
-    texts = {name: joined_texts(pieces_of(cells[name])) for name in table.texts}
+    texts = {name: _compact(cells[name]) for name in table.texts}
     return TableColumns(
         table, first, texts, {name: _numbers(cells[name], kind) for name, kind in table.numbers.items()}
     )
+
+
+def _compact(texts: list[str]) -> list[str]:
+    """Return the column as a `native.Texts` if there is compiled code."""
+    return joined_texts(pieces_of(texts)) if isinstance(texts, list) else texts
 
 
 def balances_of(accounts: Numbers, columns: Sequence[Ints]) -> Ints:

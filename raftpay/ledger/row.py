@@ -174,7 +174,7 @@ class RowColumns:
     @property
     def version(self) -> int:
         """Return the oldest command version that has all the columns in which these rows have a value."""
-        used = (column.since for column in reversed(LATER_COLUMNS) if _has_values(getattr(self, column.plural)))
+        used = (column.since for column in reversed(LATER_COLUMNS) if has_values(getattr(self, column.plural)))
         return next(used, FIRST_VERSION)
 
     # `at(offset, row)` builds the LedgerRow at this offset, and gives it the row number `row`. The method's code is
@@ -228,10 +228,13 @@ def _joined_numbers(parts: Sequence["array[int]"]) -> "array[int]":
     return column
 
 
-def _has_values(cells: "array[int] | list[str]") -> bool:
+def has_values(cells: "array[int] | list[str]") -> bool:
+    """Return whether any cell of the column is not 0 or the empty text."""
     if isinstance(cells, array):
         return cells.tobytes() != bytes(cells.itemsize * len(cells))
-    return any(cells.ends()[-1:]) if native.IS_COMPILED and isinstance(cells, native.Texts) else any(cells)
+    if native.IS_COMPILED and isinstance(cells, native.Texts):
+        return cells.count_bytes(0, len(cells)) > 0
+    return any(cells)
 
 
 PENDING: Final = int(TransferFlag.PENDING)

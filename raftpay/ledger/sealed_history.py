@@ -2,8 +2,8 @@
 be written. The history package implements the interface.
 
 The history is divided into *segments*. A segment is a range [first, last) of rows, with the accounts that were opened
-and the ids that were refused in that time. It may have refused ids but no rows. The ledger ends a segment between two
-commands, based on a count of rows and refused ids, so all nodes choose the same boundaries. A segment never changes
+and the ids that were refused in that time. It may have only one of the three. The ledger ends a segment between two
+commands, based on counts of its contents, so all nodes choose the same boundaries. A segment never changes
 again. So it leaves out how a hold ended and how much of a transfer was refunded, which later rows decide.
 
 A segment is *sealed* once it is safely on disk. Its rows may then be dropped from memory, and the ledger reads them
@@ -16,7 +16,7 @@ Accounts are identified by their numbers in the Accounts table, which never chan
 
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import Struct
 
@@ -30,6 +30,8 @@ from raftpay.ledger.types import TIME_MAX
 # An account's balances are always in this order: debits pending, debits posted, credits pending, credits posted.
 Balances = tuple[int, int, int, int]
 BalanceColumns = tuple["array[int]", "array[int]", "array[int]", "array[int]"]
+# Some account numbers, ascending and without duplicates. An array has the typecode "i", and a range has the step 1.
+AccountNumbers: TypeAlias = "range | array[int]"
 # The five columns of some rows that are needed to compute their effect on balances. MOVES names the columns in order.
 Moves = Sequence["array[int]"]
 MOVES: Final = ("debit", "credit", "flags", "amount", "target_amount")
@@ -236,6 +238,13 @@ class SealedHistory(Protocol):
         """Return the account's newest row, expiries included, with a number below `last` and a timestamp <= `time`."""
 
 
+class BalanceReader(Protocol):
+    """Reads the balances that the accounts had at one moment, in any thread. AccountsView implements it."""
+
+    def balances(self, accounts: AccountNumbers) -> BalanceColumns:
+        """Return the balances of these accounts. An account that did not exist yet has 0."""
+
+
 class SegmentAccounts(Struct, frozen=True):
     """The accounts that were opened in a segment, as columns of the values that they were opened with."""
 
@@ -272,11 +281,10 @@ class SegmentRows(Struct, frozen=True):
     refusals: list[Refusal]
     # The accounts opened in this segment, whether or not its rows touch them.
     accounts: SegmentAccounts
-    # `opening` and `closing` are the balances of all accounts before and after the segment. An account beyond the end
-    # of the opening columns did not exist yet and starts at 0.
-    opening: BalanceColumns
-    closing: BalanceColumns
-    # The ids and currencies of all accounts, by account number. These are the ledger's own lists, so they may grow, and
-    # a reader must not change them.
+    # The balances of all accounts before and after the segment.
+    opening: BalanceReader
+    closing: BalanceReader
+    # The ids and currencies of all accounts, by account number. These are the ledger's own columns, so they may grow,
+    # and a reader must not change them.
     account_ids: list[str]
     account_currencies: list[str]

@@ -32,6 +32,8 @@ AUDIT_SUBJECTS_VERSION: Final = 6
 TOKEN_EXPIRY_VERSION: Final = 6
 # From this command version on, a data loss is open until closed (replica/losses.py), and requests can be repeated.
 LOSSES_VERSION: Final = 6
+# From this version on, the accounts that a segment of history opens can end it too.
+ACCOUNT_SEGMENTS_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1

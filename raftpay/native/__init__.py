@@ -27,7 +27,7 @@ IS_COMPILED = False
 if not os.environ.get("RAFTPAY_PURE"):
     try:
         from raftpay.native import applying, paging, sealing
-        from raftpay.native.applying import IdRows, Names, Texts
+        from raftpay.native.applying import IdRows, InternedTexts, Names, Texts
     except ImportError:
         pass  # The extensions were not built, or not for this machine, so the Python code is used.
     else:

@@ -8,10 +8,12 @@ batch then continues here. A command that reverses a transaction is left to Pyth
 the two implementations.
 
     applying_columns.pxi   Texts, a compact replacement for a list of str
-    applying_tables.pxi    IdRows, Names and Deadlines, which replace dicts and a heap
+    applying_tables.pxi    IdRows and Deadlines, which replace a dict and a heap
     applying_events.pxi    parses a transfer
     applying_metadata.pxi  encodes metadata as it is stored
     applying_commands.pxi  TransferCommand, which parses a log entry
+    applying_accounts.pxi  the ids and currencies of the accounts, and their old values for views
+    applying_histories.pxi RowLists, which has each account's rows in memory
     applying_rows.pxi      adds rows and rolls them back, like ledger/tables/ledger_tables.py
     applying_sums.pxi      sums account balances, like ledger/tables/totals.py
     applying_receipts.pxi  encodes the receipt of a transaction
@@ -29,7 +31,7 @@ from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyBy
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport int8_t, int32_t, uint8_t, uint16_t, uint32_t
 from libc.stdio cimport sprintf
-from libc.string cimport memchr, memcmp, memcpy, memmove
+from libc.string cimport memchr, memcmp, memcpy, memmove, memset
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -59,13 +61,13 @@ cdef extern from *:
     # Sums of balances can exceed 64 bits.
     ctypedef long long wide "__int128"
     ctypedef unsigned long long uint128 "unsigned __int128"
+    int count_bits "__builtin_popcountll" (uint64 bits) noexcept
     uint64 swapped "__builtin_bswap64" (uint64 number) noexcept
 
 cdef extern from "Python.h":
     ctypedef struct PyObject
     # Returns the end address of a 64-bit array. It takes no reference, because that would write to memory.
     const void *end_of "raftpay_end_of" (PyObject *column) noexcept
-    PyObject **PySequence_Fast_ITEMS(object items)
     Py_ssize_t Py_SIZE(object thing)
     bint PyUnicode_IS_ASCII(str text)
     Py_ssize_t PyUnicode_GET_LENGTH(str text)
@@ -150,6 +152,8 @@ include "applying_tables.pxi"
 include "applying_events.pxi"
 include "applying_metadata.pxi"
 include "applying_commands.pxi"
+include "applying_accounts.pxi"
+include "applying_histories.pxi"
 include "applying_rows.pxi"
 include "applying_sums.pxi"
 include "applying_receipts.pxi"

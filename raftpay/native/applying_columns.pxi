@@ -292,6 +292,26 @@ cdef class Texts:
             raise IndexError(f"text {key} of {len(self)}")
         return self.text(place)
 
+    def part(self, Py_ssize_t first, Py_ssize_t last):
+        """Return the texts [first, last) as a new Texts."""
+        assert 0 <= first <= last <= len(self)
+        cdef Texts texts = Texts()
+        cdef Py_ssize_t place, start = self.start(first), size = self.start(last) - start
+        if first == last:
+            return texts
+        texts.reserve(size)
+        memcpy(PyByteArray_AS_STRING(texts._data), self.at(first), size)
+        texts._size = size
+        cdef int64 *ends = <int64 *>_grow(texts._ends, last - first)
+        for place in range(first, last):
+            ends[place - first] = self.end(place) - start
+        return texts
+
+    def count_bytes(self, Py_ssize_t first, Py_ssize_t last):
+        """Return the size of the texts [first, last) as UTF-8."""
+        assert 0 <= first <= last <= len(self)
+        return self.start(last) - self.start(first)
+
     def extend_utf8(self, bytes data not None, array ends not None):
         """Append texts in the form that `utf8` and `ends` return. Raises ValueError if the two do not match."""
         assert ends.ob_descr.itemsize == 8

@@ -171,77 +171,6 @@ cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
     return low - 1
 
 
-cdef struct Balances:
-    int64 *debits_pending
-    int64 *debits_posted
-    int64 *credits_pending
-    int64 *credits_posted
-    int64 *limits
-    uint8_t *guards
-
-
-cdef Balances _balances_of(accounts):
-    """Return raw pointers to the balance columns of Accounts. They are valid until an account is opened."""
-    cdef array debits_pending = accounts.debits_pending, debits_posted = accounts.debits_posted
-    cdef array credits_pending = accounts.credits_pending, credits_posted = accounts.credits_posted
-    cdef array limits = accounts.limits, guards = accounts.guards
-    return Balances(
-        debits_pending.data.as_longlongs,
-        debits_posted.data.as_longlongs,
-        credits_pending.data.as_longlongs,
-        credits_posted.data.as_longlongs,
-        limits.data.as_longlongs,
-        guards.data.as_uchars,
-    )
-
-
-cdef inline int _add_to_history(dict checkpoints, array rows, Balances *of, int32_t account, int64 row, int64 base) except -1:
-    """Add a row to one account's history, `rows`, like AccountHistories.add. `base` is RowStore.base."""
-    _append[int64](rows, row)
-    return 0 if Py_SIZE(rows) % CHECKPOINT_ROWS else _checkpoint(checkpoints, rows, of, account, base)
-
-
-cdef int _checkpoint(dict checkpoints, array rows, Balances *of, int32_t account, int64 base) except -1:
-    """Trim a history and store a balance checkpoint, like AccountHistories.checkpoint. Its last row is live."""
-    cdef Py_ssize_t dead = 0
-    while dead < Py_SIZE(rows) - 1 and rows.data.as_longlongs[dead] < base:
-        dead += 1
-    if dead and Py_SIZE(rows) == CHECKPOINT_ROWS:
-        return _drop_first(rows, dead)
-    cdef array kept = checkpoints.get(account)
-    if kept is None:
-        kept = checkpoints[account] = clone(_INT64, 0, zero=False)
-    cdef int64 *balances = <int64 *>_grow(kept, 4)
-    balances[0], balances[1] = of.debits_pending[account], of.debits_posted[account]
-    balances[2], balances[3] = of.credits_pending[account], of.credits_posted[account]
-    _drop_first(rows, dead - dead % CHECKPOINT_ROWS)
-    return _drop_first(kept, dead // CHECKPOINT_ROWS * 4)
-
-
-cdef inline int _drop_first(array column, Py_ssize_t count) except -1:
-    """Remove the first `count` items of a 64-bit column. At least one item must remain."""
-    assert count < Py_SIZE(column)
-    if count:
-        memmove(column.data.as_longlongs, column.data.as_longlongs + count, 8 * (Py_SIZE(column) - count))
-        resize_smart(column, Py_SIZE(column) - count)
-    return 0
-
-
-cdef inline void _prefetch_history(list histories, int32_t account, int step) noexcept:
-    """Prefetch the end of an account's history. That takes three steps, because each follows a pointer."""
-    if account < 0:
-        return
-    cdef PyObject **rows = PySequence_Fast_ITEMS(histories) + account
-    if step == 0:
-        prefetch(rows)
-    elif step == 1:
-        # The array object's reference count, size and capacity may lie in two cache lines.
-        prefetch(rows[0])
-        prefetch(<char *>rows[0] + 32)
-    else:
-        prefetch(end_of(rows[0]))
-
-
 def replay(tables, block):
     """Apply a block's rows to balances and histories. Raises IndexError or OverflowError if the block is corrupt."""
     cdef Balances of = _balances_of(tables.accounts)
@@ -249,12 +178,14 @@ def replay(tables, block):
     cdef int64 base = tables.transfers.base, pending, posted
     cdef Py_ssize_t place
     cdef Row row
-    cdef dict checkpoints = tables.histories.checkpoints
-    cdef list rows = tables.histories.rows
-    assert all([len(column) == len(rows) for column in tables.accounts.balance_columns()])
+    cdef RowLists histories = tables.histories.rows
+    cdef Saver saver = Saver(tables.accounts)
+    cdef Py_ssize_t count = len(tables.accounts)
+    assert all([len(column) == count for column in (*tables.accounts.mutable_columns(), tables.accounts.stamps)])
+    histories.cover()
     for place in range(view.count()):
         view.read(place, &row)
-        if not (0 <= row.debit < len(rows) and 0 <= row.credit < len(rows)):
+        if not (0 <= row.debit < count and 0 <= row.credit < count):
             raise IndexError(f"row {row.row} names an unknown account")
         if row.flags == NOTE:
             continue
@@ -262,14 +193,16 @@ def replay(tables, block):
             raise OverflowError(f"row {row.row} has a negative amount")
         pending = _pending_change(row.flags, row.amount, row.target_amount)
         posted = _posted_change(row.flags, row.amount)
+        saver.save(&of, row.debit)
+        saver.save(&of, row.credit)
         with cython.overflowcheck(True):
             if pending:
                 of.debits_pending[row.debit] = of.debits_pending[row.debit] + pending
                 of.credits_pending[row.credit] = of.credits_pending[row.credit] + pending
             of.debits_posted[row.debit] = of.debits_posted[row.debit] + posted
             of.credits_posted[row.credit] = of.credits_posted[row.credit] + posted
-        _add_to_history(checkpoints, rows[row.debit], &of, row.debit, row.row, base)
-        _add_to_history(checkpoints, rows[row.credit], &of, row.credit, row.row, base)
+        histories.append(row.debit, row.row, base)
+        histories.append(row.credit, row.row, base)
 
 
 cdef class Tables:
@@ -281,9 +214,11 @@ cdef class Tables:
     a part of the retained holds.
     """
 
-    cdef object _tables, _transfers, _pendings, _retained, _reversed
-    cdef list _histories, _firsts, _first_slots, _part_rows, _part_slots
-    cdef dict _checkpoints, _views
+    cdef object _tables, _accounts, _transfers, _pendings, _retained, _reversed
+    cdef RowLists _histories
+    cdef Saver _saver
+    cdef list _firsts, _first_slots, _part_rows, _part_slots
+    cdef dict _views
     cdef IdRows _rows, _newest
     cdef Deadlines _deadlines
     cdef View _open
@@ -298,14 +233,17 @@ cdef class Tables:
         self._retained, self._reversed, self._rows = transfers.retained, transfers.reversed_amounts, transfers.rows
         self._firsts, self._first_slots = transfers.firsts, transfers.first_slots
         self._part_rows, self._part_slots = transfers.retained.first_rows, transfers.retained.first_slots
-        self._histories, self._checkpoints = tables.histories.rows, tables.histories.checkpoints
+        self._accounts, self._histories = tables.accounts, tables.histories.rows
         self._deadlines, self._newest, self._views = tables.pendings.deadlines, transfers.newest, {}
 
     cdef int _begin(self) except -1:
         block = self._transfers.open
         if self._open is None or self._open.cells is not block:
             self._open, self._pending_rows = View(block, block.first, None), block.pending_rows
-        self._of = _balances_of(self._tables.accounts)
+        if self._saver is None or self._saver.view_number != <uint32_t>self._accounts.view_number:
+            self._saver = Saver(self._accounts)
+        self._of = _balances_of(self._accounts)
+        self._histories.cover()
         self._base, self._first_row = self._transfers.base, self._firsts[0]
         self._last_timestamp = self._transfers.last_timestamp
         return 0
@@ -360,7 +298,7 @@ cdef class Tables:
                 self._read(self._rows.slot(place).number - 1, row)
                 if _is_same(row.id, id_):
                     return True
-            place += 1
+            place += ROW_SHARDS
         return False
 
     cdef inline bint _find_target(self, uint64 fingerprint, Span id_, Row *row) except -1:
@@ -371,7 +309,7 @@ cdef class Tables:
                 self._read(self._newest.slot(place).number - 1, row)
                 if _is_same(_hold_id(row.id), id_):
                     return True
-            place += 1
+            place += ROW_SHARDS
         return self._find(fingerprint, id_, row)
 
     cdef int _prefetch_row(self, uint64 fingerprint, int step, Event *event) except -1:
@@ -405,6 +343,8 @@ cdef class Tables:
 
         This fills in the row's number, its link, and its target's id and amount.
         """
+        self._saver.save(&self._of, row.debit)
+        self._saver.save(&self._of, row.credit)
         row.row = self._open.first + self._open.count()
         row.link, row.target_amount, row.target_id = NO_LINK, 0, Span(NULL, 0)
         if row.flags & PENDING:
@@ -430,11 +370,8 @@ cdef class Tables:
         self._move(row, 1)
         self._count_empty_hold(row, 1)
         self._open.append(row)
-        _add_to_history(self._checkpoints, <array>self._histories[row.debit], &self._of, row.debit, row.row, self._base)
-        _add_to_history(
-            self._checkpoints, <array>self._histories[row.credit], &self._of, row.credit, row.row, self._base
-        )
-        return 0
+        self._histories.append(row.debit, row.row, self._base)
+        return self._histories.append(row.credit, row.row, self._base)
 
     cdef int _continue_hold(self, Row *ending, uint64 fingerprint) except -1:
         """Add the row that reserves the rest of the hold that `ending` ended. `fingerprint` hashes the hold's id."""
@@ -445,7 +382,6 @@ cdef class Tables:
         if row.flags & KEEP_REST:
             self._newest.slot_of(fingerprint, row.row).number = ending.row + 2
         else:
-            self._newest.reserve(1)
             self._newest.put(fingerprint, ending.row + 1)
         cdef int64 captured = _captured_before(&row)
         if ending.flags & ADJUST:
@@ -487,8 +423,8 @@ cdef class Tables:
         """Undo the last row, like LedgerTables._roll_back. `fingerprint` is the hash of the row's id."""
         cdef Row row, target
         self._open.read(self._open.count() - 1, &row)
-        self._take_from_history(row.credit)
-        self._take_from_history(row.debit)
+        self._histories.roll_back(row.credit)
+        self._histories.roll_back(row.debit)
         self._move(&row, -1)
         self._count_empty_hold(&row, -1)
         if row.flags & PENDING:
@@ -545,13 +481,3 @@ cdef class Tables:
             guards[pending.debit] = guards[pending.debit] & ~CLOSED | CLOSED * is_closed
         if pending.flags & CLOSING_CREDIT:
             guards[pending.credit] = guards[pending.credit] & ~CLOSED | CLOSED * is_closed
-
-    cdef int _take_from_history(self, int32_t account) except -1:
-        """Remove the last row from an account's history, like AccountHistories.roll_back."""
-        cdef array kept, rows = self._histories[account]
-        if not Py_SIZE(rows) % CHECKPOINT_ROWS:
-            kept = self._checkpoints[account]
-            _shorten(kept, 4)
-            if not Py_SIZE(kept):
-                del self._checkpoints[account]
-        return _shorten(rows, 1)

@@ -12,9 +12,11 @@ cdef class Engine(Tables):
     left to Python. `_offset_minutes` and `_closed` cache the Calendar once `_uses_cards` is set.
     """
 
-    cdef object _ask, _ask_transaction, _accounts
+    cdef object _ask, _ask_transaction
     cdef tuple _spends_id
-    cdef list _currencies, _names, _results, _receipts
+    cdef Names _names
+    cdef InternedTexts _currencies
+    cdef list _results, _receipts
     cdef bytearray _receipt
     cdef dict _failed_ids, _prefetched, _prefetched_newest
     cdef TransferCommand _command
@@ -29,8 +31,8 @@ cdef class Engine(Tables):
     def __init__(self, tables, ask, ask_transaction, tuple spends_id not None):
         Tables.__init__(self, tables)
         self._ask, self._ask_transaction, self._spends_id = ask, ask_transaction, spends_id
-        self._names, self._receipt = tables.accounts.ids, bytearray(RECEIPT_BYTES_MAX)
-        self._accounts, self._currencies = tables.accounts, tables.accounts.currencies
+        self._names, self._receipt = tables.accounts.rows, bytearray(RECEIPT_BYTES_MAX)
+        self._currencies = tables.accounts.currencies
         self._failed_ids, self._prefetched = tables.failed_ids, tables.transfers.prefetched
         self._prefetched_newest = tables.transfers.prefetched_newest
 
@@ -106,11 +108,10 @@ cdef class Engine(Tables):
         cdef list results = [CREATED] * command._size, receipts = []
         self._receipts = receipts
         self._command, self._version, self._results, self._next_prefetch = command, version, results, 0
-        self._has_one_currency = len(self._accounts.shared_currencies) == 1
+        self._has_one_currency = len(self._currencies._texts) == 1
         self._find_accounts()
         self._begin()
         self._open.reserve(command)
-        self._rows.reserve(command._count + command._transaction_count + command._successors)
         self._name, self._uses_cards = None, False
         for number in range(len(command.sizes)):
             size = command.sizes[number]
@@ -137,11 +138,9 @@ cdef class Engine(Tables):
 
     cdef int _find_accounts(self) except -1:
         cdef TransferCommand command = self._command
-        cdef Names names = self._accounts.names
+        cdef Names names = self._names
         cdef Event *event
         cdef Py_ssize_t place
-        if names._count != len(self._currencies):
-            names.update(self._accounts.ids)
         # The lookups are pipelined: each stage prefetches what the next stage needs a few transfers later.
         for place in range(-3 * STEP, command._count):
             if 0 <= place + 3 * STEP < command._count:
@@ -170,27 +169,36 @@ cdef class Engine(Tables):
         cdef Py_ssize_t first, ahead
         cdef Event *event
         cdef int step
-        for step in range(6):
+        for step in range(7):
             if 0 < step < 3 and not self._command._target_bytes:
                 continue
-            first = place + (6 - step) * AHEAD
+            first = place + (7 - step) * AHEAD
             for ahead in range(first, min(first + AHEAD, self._command._count)):
                 event = &self._command._events[ahead]
                 if step == 0:
                     prefetch(self._rows.slot(event.fingerprint))
-                    prefetch(self._rows.slot(event.fingerprint + 2))
+                    prefetch(self._rows.slot(event.fingerprint + 2 * ROW_SHARDS))
                     prefetch(self._rows.slot(event.target_fingerprint))
                     prefetch(self._newest.slot(event.target_fingerprint))
                 elif step < 3:
                     if event.target_id.size:
                         self._prefetch_row(event.target_fingerprint, step - 1, event)
-                else:
-                    _prefetch_history(self._histories, event.likely_debit, step - 3)
-                    _prefetch_history(self._histories, event.likely_credit, step - 3)
-                if step == 5 and event.likely_debit >= 0 and event.likely_credit >= 0:
-                    _prefetch_balances(&self._of, event.likely_debit, event.likely_credit)
+                elif event.likely_debit >= 0 and event.likely_credit >= 0:
+                    self._prefetch_accounts(event.likely_debit, event.likely_credit, step - 3)
         self._next_prefetch = place + AHEAD
         return 0
+
+    cdef inline void _prefetch_accounts(self, int32_t debit, int32_t credit, int step) noexcept:
+        self._histories.prefetch(debit, step)
+        self._histories.prefetch(credit, step)
+        if step == 1:
+            prefetch(&self._of.stamps[debit])
+            prefetch(&self._of.stamps[credit])
+        elif step == 2:
+            _prefetch_balances(&self._of, debit, credit)
+        elif step == 3:
+            self._saver.prefetch(&self._of, debit)
+            self._saver.prefetch(&self._of, credit)
 
     # Linked chains. A transfer that is not linked counts as a chain of one.
 
@@ -296,7 +304,7 @@ cdef class Engine(Tables):
         if result == CREATED and txn.conditions.size:
             result = self._check_conditions(txn.conditions, &index)
         if result == CREATED:
-            self._receipts.append(_receipt(room, self._open, first, self._names, &self._of))
+            self._receipts.append(_receipt(room, self._open, first, self._names._texts, &self._of))
             self._note_transaction(self._command, txn, self._caller_span(), first)
             return CREATED
         for place in range(done - 1, txn.first - 1, -1):
@@ -345,7 +353,7 @@ cdef class Engine(Tables):
     cdef int _check_conditions(self, Text conditions, Py_ssize_t *index) except -1:
         """Check a transaction's balance conditions. On a failure, `index` is set to the condition that failed."""
         cdef Log log = Log(self._command._payload, conditions.start, conditions.start + conditions.size, False)
-        cdef Names names = self._accounts.names
+        cdef Names names = self._names
         cdef Condition condition
         cdef Span id_
         cdef int32_t row
@@ -434,10 +442,7 @@ cdef class Engine(Tables):
 
     cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
         """Return whether the transfer's currency is empty or equals that of the account."""
-        if not event.currency.size:
-            return True
-        cdef str currency = self._currencies[account]
-        return PyUnicode_IS_ASCII(currency) and _is_same(_span_of(currency), self._command.span(event.currency))
+        return not event.currency.size or _is_same(self._currencies.span(account), self._command.span(event.currency))
 
     cdef bint _repeats(self, Event *event, Row *found) except -1:
         """Return True if the transfer is certainly a retry of the stored row `found`."""
@@ -473,8 +478,7 @@ cdef class Engine(Tables):
     cdef inline int _check_transfer(self, Event *event, Row *row) except -1:
         if row.debit == UNKNOWN or row.credit == UNKNOWN:
             return DEBIT_ACCOUNT_NOT_FOUND if row.debit == UNKNOWN else CREDIT_ACCOUNT_NOT_FOUND
-        # Comparing identities is enough, because all accounts in a currency share one string object.
-        if not self._has_one_currency and self._currencies[row.debit] is not self._currencies[row.credit]:
+        if not self._has_one_currency and self._currencies.number(row.debit) != self._currencies.number(row.credit):
             return ASK
         if not self._has_currency(event, row.debit):
             return ASK

@@ -3,14 +3,10 @@ cdef class _Line:
     cdef wide of[5]
 
 
-cdef inline bint _begins_with(str text, str start) noexcept:
+cdef inline bint _begins_with(Span text, str start) noexcept:
     """Return whether `text`, which must be ASCII, starts with `start`."""
     cdef Py_ssize_t length = PyUnicode_GET_LENGTH(start)
-    return (
-        PyUnicode_IS_ASCII(start)
-        and length <= PyUnicode_GET_LENGTH(text)
-        and not memcmp(PyUnicode_1BYTE_DATA(text), PyUnicode_1BYTE_DATA(start), length)
-    )
+    return PyUnicode_IS_ASCII(start) and length <= text.size and _is_same(Span(text.at, length), _span_of(start))
 
 
 @cython.final
@@ -21,8 +17,10 @@ cdef class GroupSums:
     lookup, because the next account is likely to be in the same group.
     """
 
-    cdef object _accounts, _currency
-    cdef list _ids, _currencies
+    cdef object _accounts
+    cdef Texts _ids
+    cdef InternedTexts _currencies
+    cdef int32_t _currency
     cdef str _prefix, _hidden, _after, _until, _name
     cdef Py_ssize_t _depth, _count
     cdef bint _reads_ids
@@ -59,9 +57,6 @@ cdef class GroupSums:
         cdef Py_ssize_t account
         assert 0 <= first <= end <= min(len(self._ids), *map(len, self._accounts.balance_columns()))
         for account in range(first, end):
-            if self._reads_ids and account + 16 < end:
-                prefetch(<void *>self._ids[account + 16])
-                prefetch(<char *><void *>self._ids[account + 16] + 64)
             if self._find(account):
                 self._line.of[0] += 1
                 self._line.of[1] += of.debits_pending[account]
@@ -89,32 +84,32 @@ cdef class GroupSums:
 
     cdef bint _find(self, Py_ssize_t account) except -1:
         """Return whether the account is part of the sum, and if so set `_line` to its totals."""
-        if (self._reads_ids or self._name is None) and not self._find_group(self._ids[account]):
+        if (self._reads_ids or self._name is None) and not self._find_group(self._ids.span(account)):
             return False
-        if self._currencies[account] is not self._currency:
-            self._currency = self._currencies[account]
-            self._line = self._named.get(self._currency)
+        if self._currencies.number(account) != self._currency:
+            self._currency = self._currencies.number(account)
+            currency = self._currencies._texts[self._currency]
+            self._line = self._named.get(currency)
             if self._line is None:
-                self._line = self._named[self._currency] = _Line()
+                self._line = self._named[currency] = _Line()
                 self._count += 1
         return True
 
-    cdef bint _find_group(self, str id_) except -1:
+    cdef bint _find_group(self, Span id_) except -1:
         """Select the account's group, like AccountGroups.name_of. Return False if it is not part of the sum."""
-        cdef const char *letters = PyUnicode_1BYTE_DATA(id_)
         cdef Py_ssize_t length = 0, colons = 0
         if not _begins_with(id_, self._prefix) or (len(self._hidden) and _begins_with(id_, self._hidden)):
             return False
-        while colons < self._depth and length < len(id_):
-            colons += letters[length] == c":"
+        while colons < self._depth and length < id_.size:
+            colons += id_.at[length] == c":"
             length += 1
         length = max(length, len(self._prefix))
         if self._name is not None and length == len(self._name) and _begins_with(id_, self._name):
             return True
-        name = id_[:length]
+        name = id_.at[:length].decode()
         if (self._after and name <= self._after) or (self._until and name > self._until):
             return False
-        self._name, self._named, self._currency = name, self._lines.get(name), None
+        self._name, self._named, self._currency = name, self._lines.get(name), -1
         if self._named is None:
             self._named = self._lines[name] = {}
         return True

@@ -13,52 +13,71 @@ cdef inline Span _hold_id(Span row_id) noexcept:
     return row_id if space == NULL else Span(row_id.at, space - row_id.at)
 
 
+cdef struct RowShard:
+    Slot *slots
+    uint64 mask
+    Py_ssize_t room  # This many more rows fit in before the shard must grow.
+
+
+cdef enum:
+    # The lowest bits of a fingerprint choose the shard. So adding ROW_SHARDS to it leads to that shard's next slot.
+    ROW_SHARDS = 64
+
+
+# This free slot stands in for the slots of every shard that has never had an entry.
+cdef Slot _NO_ROW = Slot(0, 0)
+
+
 cdef class RowTable:
     """A hash table with linear probing that maps fingerprints to row numbers. A fingerprint may have several rows.
 
-    The number of slots is a power of two, and at most 5/8 of them are in use.
+    It may hold millions of open holds, so it consists of shards that grow one at a time. A shard's number of slots is a
+    power of two. It doubles when between 1/2 and 5/8 of them are in use, a share that differs from shard to shard.
+    `_memory` owns the slots.
     """
 
-    cdef bytearray _slots
-    cdef uint64 _mask
+    cdef list _memory
+    cdef RowShard _shards[ROW_SHARDS]
     cdef Py_ssize_t _count
 
     def __cinit__(self):
-        self._slots = bytearray(1024 * sizeof(Slot))
-        self._mask = 1023
+        cdef Py_ssize_t number
+        self._memory = [None] * ROW_SHARDS
+        for number in range(ROW_SHARDS):
+            self._shards[number] = RowShard(&_NO_ROW, 0, 0)
 
     def __len__(self):
         return self._count
 
     cdef inline Slot *slot(self, uint64 place) noexcept:
-        return <Slot *>PyByteArray_AS_STRING(self._slots) + (place & self._mask)
+        cdef RowShard *shard = &self._shards[place % ROW_SHARDS]
+        return shard.slots + (place // ROW_SHARDS & shard.mask)
 
-    cdef int reserve(self, Py_ssize_t more) except -1:
-        """Grow the table if necessary, so that `more` rows can be added."""
-        cdef uint64 place, old_mask = self._mask
-        cdef bytearray old = self._slots
-        cdef Slot *slots = <Slot *>PyByteArray_AS_STRING(old)
-        cdef uint64 size = old_mask + 1
-        while <uint64>(self._count + more) * 8 > size * 5:
-            size *= 2
-        if size == old_mask + 1:
-            return 0
-        self._slots = bytearray(size * sizeof(Slot))
-        self._mask = size - 1
-        self._count = 0
-        for place in range(old_mask + 1):
-            if slots[place].number:
-                self.put(slots[place].fingerprint, slots[place].number - 1)
+    cdef int _enlarge(self, Py_ssize_t number) except -1:
+        cdef RowShard old = self._shards[number]
+        cdef uint64 place, size = max(2 * (old.mask + 1), <uint64>16)
+        cdef bytearray memory = bytearray(size * sizeof(Slot))
+        cdef Py_ssize_t room = size // 2 + size * number // (8 * ROW_SHARDS)
+        self._shards[number] = RowShard(<Slot *>PyByteArray_AS_STRING(memory), size - 1, room)
+        for place in range(old.mask + 1):
+            if old.slots[place].number:
+                self._place(old.slots[place])
+        self._memory[number] = memory
         return 0
 
-    cdef inline void put(self, uint64 fingerprint, int64 row) noexcept:
-        """Add a row. The caller must have reserved capacity for it."""
-        cdef uint64 place = fingerprint
+    cdef inline void _place(self, Slot entry) noexcept:
+        cdef uint64 place = entry.fingerprint
         while self.slot(place).number:
-            place += 1
-        self.slot(place).fingerprint = fingerprint
-        self.slot(place).number = row + 1
+            place += ROW_SHARDS
+        self.slot(place)[0] = entry
+        self._shards[place % ROW_SHARDS].room -= 1
+
+    cdef inline int put(self, uint64 fingerprint, int64 row) except -1:
+        if not self._shards[fingerprint % ROW_SHARDS].room:
+            self._enlarge(fingerprint % ROW_SHARDS)
+        self._place(Slot(fingerprint, row + 1))
         self._count += 1
+        return 0
 
     cdef inline bint has(self, uint64 fingerprint) noexcept:
         """Return whether any row has this fingerprint."""
@@ -66,14 +85,14 @@ cdef class RowTable:
         while self.slot(place).number:
             if self.slot(place).fingerprint == fingerprint:
                 return True
-            place += 1
+            place += ROW_SHARDS
         return False
 
     cdef inline int64 likely_row(self, uint64 fingerprint) noexcept:
         """Return the first row with this fingerprint, without comparing ids, or -1 if there is none."""
         cdef uint64 place = fingerprint
         while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
-            place += 1
+            place += ROW_SHARDS
         return self.slot(place).number - 1
 
     cdef Slot *slot_of(self, uint64 fingerprint, int64 row) except NULL:
@@ -81,22 +100,24 @@ cdef class RowTable:
         while self.slot(place).number != row + 1 or self.slot(place).fingerprint != fingerprint:
             if not self.slot(place).number:
                 raise KeyError(row)
-            place += 1
+            place += ROW_SHARDS
         return self.slot(place)
 
     cdef int remove(self, uint64 fingerprint, int64 row) except -1:
         """Free the row's slot, and shift later entries back so that no probe sequence ends at the gap."""
-        cdef Slot *slots = self.slot(0)
+        cdef RowShard *shard = &self._shards[fingerprint % ROW_SHARDS]
+        cdef Slot *slots = shard.slots
         cdef uint64 free = self.slot_of(fingerprint, row) - slots
-        cdef uint64 place = free
+        cdef uint64 place = free, mask = shard.mask
         while True:
-            place = (place + 1) & self._mask
+            place = (place + 1) & mask
             if not slots[place].number:
                 break
-            if (place - slots[place].fingerprint) & self._mask >= (place - free) & self._mask:
+            if (place - slots[place].fingerprint // ROW_SHARDS) & mask >= (place - free) & mask:
                 slots[free] = slots[place]
                 free = place
         slots[free].number = 0
+        shard.room += 1
         self._count -= 1
         return 0
 
@@ -121,7 +142,7 @@ cdef class IdRows(RowTable):
         while self.slot(place).number:
             if self.slot(place).fingerprint == fingerprint and self.id_of(self.slot(place).number - 1) == id_:
                 return self.slot(place)
-            place += 1
+            place += ROW_SHARDS
         return NULL
 
     def __contains__(self, str id_ not None):
@@ -144,7 +165,6 @@ cdef class IdRows(RowTable):
             return
         if not PyUnicode_IS_ASCII(id_):
             raise ValueError(f"{id_!r} is no transfer id")
-        self.reserve(1)
         self.put(hash_of(PyUnicode_1BYTE_DATA(id_), PyUnicode_GET_LENGTH(id_)), row)
 
     def __delitem__(self, str id_ not None):
@@ -155,14 +175,17 @@ cdef class IdRows(RowTable):
 
     def rows(self):
         """Return all row numbers in the table, in no particular order."""
+        cdef RowShard shard
         cdef uint64 place
-        return [self.slot(place).number - 1 for place in range(self._mask + 1) if self.slot(place).number]
+        found = []
+        for shard in self._shards:
+            found += [shard.slots[place].number - 1 for place in range(shard.mask + 1) if shard.slots[place].number]
+        return found
 
     def remember(self, Texts ids not None, int64 first):
         """Add the ids of consecutive rows, starting with row number `first`. Return how many rows have an id."""
         cdef Py_ssize_t place, count = 0
         cdef uint64 fingerprint
-        self.reserve(len(ids))
         for place in range(len(ids)):
             if ids.end(place) == ids.start(place):
                 continue
@@ -197,60 +220,9 @@ cdef class IdRows(RowTable):
             if hold.size < ids.span(place).size:
                 slot = fingerprint = hash_of(hold.at, hold.size)
                 while self.slot(slot).number and self.slot(slot).number != rows[place] + 1:
-                    slot += 1
+                    slot += ROW_SHARDS
                 if self.slot(slot).number:
                     self.remove(fingerprint, rows[place])
-
-
-@cython.final
-cdef class Names(RowTable):
-    """Maps account ids to account numbers, for the accounts that have been passed to `update`."""
-
-    cdef Texts _texts
-
-    def __cinit__(self):
-        self._texts = Texts()
-
-    def update(self, list ids not None):
-        """Add the accounts opened since the last call. `ids` holds the ids of all accounts, in order."""
-        cdef Py_ssize_t row
-        self.reserve(len(ids) - len(self._texts))
-        for row in range(len(self._texts), len(ids)):
-            self._texts.append(ids[row])
-            self.put(hash_of(self._texts.at(row), self._texts.end(row) - self._texts.start(row)), row)
-
-    cdef inline int32_t guess(self, uint64 fingerprint) noexcept:
-        """Return the first account with this fingerprint, or UNKNOWN, and prefetch the location of its id."""
-        cdef uint64 place = fingerprint
-        while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
-            place += 1
-        cdef int32_t row = <int32_t>self.slot(place).number - 1
-        if row > 0:
-            prefetch(self._texts._ends.data.as_longlongs + row - 1)
-            prefetch(self._texts._ends.data.as_longlongs + row)
-        return row
-
-    cdef inline void prefetch_name(self, int32_t row) noexcept:
-        if row >= 0:
-            prefetch(self._texts.at(row))
-            prefetch(self._texts.at(row + 1))
-
-    cdef inline int32_t confirmed(self, int32_t guess, uint64 fingerprint, Span name) noexcept:
-        """Return the number of the account `name`, trying `guess` first. An empty name gives UNNAMED."""
-        if not name.size:
-            return UNNAMED
-        return guess if guess >= 0 and _is_same(self._texts.span(guess), name) else self.row_of(fingerprint, name)
-
-    cdef inline int32_t row_of(self, uint64 fingerprint, Span name) noexcept:
-        """Return the number of the account `name`, or UNKNOWN if there is no such account."""
-        cdef uint64 place = fingerprint
-        cdef int64 row
-        while self.slot(place).number:
-            row = self.slot(place).number - 1
-            if self.slot(place).fingerprint == fingerprint and _is_same(self._texts.span(row), name):
-                return <int32_t>row
-            place += 1
-        return UNKNOWN
 
 
 def row_numbers(int64 first, int64 end):
@@ -293,6 +265,11 @@ cdef inline Py_ssize_t _place_of_slot(array slots, int64 slot) noexcept:
     return listed + slot - first if slot >= first else _search(slots, slot)
 
 
+cdef enum:
+    # This is several times as many deadlines as one command can add, and takes a few milliseconds.
+    DEADLINES_AT_ONCE = 65536
+
+
 cdef struct Deadline:
     int64 at, slot
 
@@ -306,6 +283,7 @@ cdef class Deadlines:
     """A heap of hold deadlines, like Deadlines in ledger/tables/holds.py. Each entry is two items of `_cells`."""
 
     cdef array _cells, _statuses, _slots
+    cdef Py_ssize_t _unvisited  # `drop_ended` continues before this entry.
 
     def __init__(self, array statuses not None, array slots not None):
         self._cells, self._statuses, self._slots = clone(_INT64, 0, zero=False), statuses, slots
@@ -358,19 +336,27 @@ cdef class Deadlines:
     cdef Deadline *earliest(self) except? NULL:
         """Return the earliest deadline of an open hold, or NULL. Ended holds at the top of the heap are removed."""
         cdef Deadline *heap = self._heap()
-        cdef Py_ssize_t place, below, count = Py_SIZE(self._cells) // 2
-        while count and not self.is_open(heap[0].slot):
-            count -= 1
-            place, below = 0, 1
-            while below < count:
-                below += below + 1 < count and _is_earlier(heap[below + 1], heap[below])
-                if _is_earlier(heap[count], heap[below]):
-                    break
-                heap[place] = heap[below]
-                place, below = below, 2 * below + 1
-            heap[place] = heap[count]
-            _shorten(self._cells, 2)
-        return heap if count else NULL
+        while Py_SIZE(self._cells) and not self.is_open(heap[0].slot):
+            self._remove(0)
+        return heap if Py_SIZE(self._cells) else NULL
+
+    cdef inline int _remove(self, Py_ssize_t place) except -1:
+        """Replace the entry at `place` by the last one, and move that up or down to where it belongs."""
+        cdef Deadline *heap = self._heap()
+        cdef Py_ssize_t below, count = Py_SIZE(self._cells) // 2 - 1
+        cdef Deadline moved = heap[count]
+        while place and _is_earlier(moved, heap[(place - 1) // 2]):
+            heap[place] = heap[(place - 1) // 2]
+            place = (place - 1) // 2
+        below = 2 * place + 1
+        while below < count:
+            below += below + 1 < count and _is_earlier(heap[below + 1], heap[below])
+            if _is_earlier(moved, heap[below]):
+                break
+            heap[place] = heap[below]
+            place, below = below, 2 * below + 1
+        heap[place] = moved
+        return _shorten(self._cells, 2)
 
     def first(self):
         cdef Deadline *found = self.earliest()
@@ -386,13 +372,17 @@ cdef class Deadlines:
         return sorted(found)
 
     def drop_ended(self):
-        cdef array old = self._cells
-        cdef Deadline *heap = self._heap()
-        cdef Py_ssize_t place
-        self._cells = clone(_INT64, 0, zero=False)
-        for place in range(Py_SIZE(old) // 2):
-            if self.is_open(heap[place].slot):
-                self.add(heap[place].at, heap[place].slot)
+        """Remove the ended holds among the next DEADLINES_AT_ONCE entries, going from the heap's end to its top."""
+        if not 0 < self._unvisited <= len(self):
+            self._unvisited = len(self)
+        for _ in range(DEADLINES_AT_ONCE):
+            if not self._unvisited:
+                break
+            if self.is_open(self._heap()[self._unvisited - 1].slot):
+                self._unvisited -= 1
+            else:
+                self._remove(self._unvisited - 1)
+                self._unvisited = min(self._unvisited, Py_SIZE(self._cells) // 2)
 
 
 def open_among(cells, const uint8_t[::1] statuses not None, array slots not None):

@@ -10,7 +10,6 @@ column that this module does not know.
 cimport cython
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.list cimport PyList_GET_ITEM
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport INT64_MAX, uint8_t, uint32_t
 from libc.string cimport memcpy
@@ -20,7 +19,6 @@ ctypedef unsigned long long uint64
 
 cdef extern from *:
     const uint32_t RAFTPAY_SOURCE
-    void prefetch "__builtin_prefetch" (const void *place) noexcept
 
 # These are the indexes of the columns of ledger/row.py, whose order never changes.
 cdef enum:
@@ -53,11 +51,13 @@ cdef class Pager:
 
     `_file`, `_place` and `_cells` describe the current row, and `_text` is the text that was read last. `_reply` holds
     `_encoded` rows that are not in a result list yet. `_ended` lists the `_endings` holds that the rows so far have
-    ended, and `_ended_by` has the flags of the rows that ended them.
+    ended, and `_ended_by` has the flags of the rows that ended them. `_id` and `_currency` are those of the query's
+    account, once a row has needed them.
     """
 
     cdef object _lookup, _segment_of_row, _LedgerRow, _AccountRow, _AccountRows, _Raw, _encoded_date, _encoded_status
     cdef list _transfer_form, _dated_form, _balance_form
+    cdef str _id, _currency
     cdef Cache _cache
     cdef File _file
     cdef int64 _place, _encoded, _endings
@@ -84,6 +84,7 @@ cdef class Pager:
         cdef list rows = []
         cdef Span entries
         self._reply.size = self._encoded = self._endings = 0
+        self._id = None
         for number in numbers:
             self._file = self._open(number)
             entries = self._cache.entries(self._file, account, first, last)
@@ -238,12 +239,8 @@ cdef class Pager:
         cdef bytes status = self._status()
         if not with_balances and (status is None or not self._is_ordinary()):
             return False
-        # The other account's id is seldom in the CPU cache, so prefetch it while the row's id is being read.
-        cdef int64 other = self._cells[DEBIT] ^ self._cells[CREDIT] ^ account
-        cdef list ids = names[0]
-        if 0 <= other < len(ids):
-            prefetch(<char *>PyList_GET_ITEM(ids, other))
-            prefetch(<char *>PyList_GET_ITEM(ids, other) + 56)
+        if self._id is None:
+            self._id, self._currency = self._name_in(names[0], account), self._name_in(names[1], account)
         cdef list form = self._dated_form if self._cells[<int>VALUE_DATE] else self._transfer_form
         for part in self._balance_form if with_balances else form:
             if type(part) is bytes:
@@ -251,9 +248,9 @@ cdef class Pager:
                 continue
             cell = part
             if cell == DEBIT or cell == CREDIT:
-                self._put_name(ids, self._cells[cell])
+                self._put_name(self._id if self._cells[cell] == account else self._name_in(names[0], self._cells[cell]))
             elif cell == self._file.columns + 4:
-                self._put_name(names[1], account)
+                self._put_name(self._currency)
             elif cell == self._file.columns + 5:
                 self._reply.put(status, len(status))
             elif cell == VALUE_DATE:
@@ -272,9 +269,11 @@ cdef class Pager:
         self._encoded += 1
         return True
 
-    cdef int _put_name(self, list names, int64 account) except -1:
-        cdef Py_ssize_t size
+    cdef str _name_in(self, names, int64 account):
         self._file.check(0 <= account < len(names))
-        name = names[account]
+        return names[account]
+
+    cdef int _put_name(self, str name) except -1:
+        cdef Py_ssize_t size
         cdef const char *data = PyUnicode_AsUTF8AndSize(name, &size)
         return self._reply.text(data, size)

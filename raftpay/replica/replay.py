@@ -87,7 +87,7 @@ class ReplayResult:
         for known in self.ledger.boundaries:
             if known.number == manifest.number + 1:
                 self.compared += 1
-                yield from self._differences(manifest, known.balances, closing)
+                yield from self._differences(manifest, known.balances.balances(range(known.accounts)), closing)
 
     def _differences(self, manifest: Manifest, found: BalanceColumns, closing: Sequence[Ints]) -> Iterator[str]:
         assert self.ledger is not None

@@ -160,8 +160,6 @@ class Replica:
     def join(self, options: RaftOptions, parts: RaftParts) -> None:
         """Create the Raft node and the background workers. Call this on the event loop, before `start`."""
         loop = asyncio.get_running_loop()
-        # Take and discard a snapshot to allocate its buffers now. Later, that allocation would block the event loop.
-        self.machine.snapshot().release()
         # On a full disk, `archive.disk` keeps some files in memory. Use it, so that the scrubber finds those too.
         self.background = BackgroundWorker(
             self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max, self._call_guarded

@@ -26,7 +26,7 @@ from raftpay.ledger.row import (
     RowColumns,
     balance_change,
 )
-from raftpay.ledger.sealed_history import BalanceColumns, SegmentAccounts, SegmentRows
+from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns, SegmentAccounts, SegmentRows
 from raftpay.ledger.system_rows import NoteKind
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.storage.background import Steps
@@ -58,6 +58,17 @@ class GeneratedState:
     pendings: int = 0
     failed: int = 0
     time: int = SECOND
+
+
+class CopiedBalances:
+    """The balances of all accounts at one moment."""
+
+    def __init__(self, columns: BalanceColumns) -> None:
+        self.columns = [column[:] for column in columns]
+
+    def balances(self, accounts: AccountNumbers) -> BalanceColumns:
+        known = len(self.columns[0])
+        return tuple(array("q", [cells[one] if one < known else 0 for one in accounts]) for cells in self.columns)
 
 
 class HistoryMaker:
@@ -128,9 +139,8 @@ class HistoryMaker:
         state.sides.append((account, account))
         state.amounts.append(0)
 
-    def _copied_balances(self) -> BalanceColumns:
-        debits_pending, debits_posted, credits_pending, credits_posted = self.state.balances
-        return debits_pending[:], debits_posted[:], credits_pending[:], credits_posted[:]
+    def _copied_balances(self) -> CopiedBalances:
+        return CopiedBalances(self.state.balances)
 
     def _open_accounts(self, count: int) -> SegmentAccounts:
         state, dice = self.state, self.dice

@@ -57,7 +57,7 @@ class SealedInMemory:
             self.first + len(self.movements),
             self.first + len(self.failed),
         )
-        assert_balances(segment.opening, self.balances)
+        assert_balances(segment.opening.balances(range(segment.accounts.first)), self.balances)
         for ledger_row in movements(segment):
             self.movements.append(ledger_row)
             if ledger_row.id:
@@ -69,7 +69,7 @@ class SealedInMemory:
             self.failed.append(transfer_id)
         self.segments_of.update(dict.fromkeys((*segment.cells.ids, *segment.failed), segment.number))
         self.account_currencies[segment.accounts.first :] = segment.accounts.currencies
-        assert_balances(segment.closing, self.balances)
+        assert_balances(segment.closing.balances(range(len(self.account_currencies))), self.balances)
         self.segments += 1
 
     def _note(self, ledger_row: LedgerRow) -> None:

@@ -10,10 +10,16 @@ from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
 from raftpay.ledger.types import TIME_MAX
 
 # What a rolled back chain may leave behind, for it changes no answer: the order in the heap of deadlines,
-# the string objects of currencies, and whether a search has to look twice.
-WITHOUT_MEANING = {"pendings.deadlines", "accounts.shared_currencies", "transfers.is_out_of_order"}
-# "names" has what "rows" has, and the endings of a block follow from its rows.
-ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "retained", "_endings", "endings_known"}
+# what was saved for views, and whether a search has to look twice.
+WITHOUT_MEANING = {
+    "pendings.deadlines",
+    "accounts.saved",
+    "accounts.stamps",
+    "accounts.view_number",
+    "transfers.is_out_of_order",
+}
+# The endings of a block follow from its rows.
+ELSEWHERE = {"details", "first_limits", "changed_metadata", "blocks", "open", "retained", "_endings", "endings_known"}
 ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds"}
 
 
@@ -21,7 +27,6 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     tables = {
         "accounts": state.accounts,
         "transfers": state.transfers,
-        "histories": state.histories,
         "pendings": state.pendings,
         **{f"block {block.first}": block for block in state.transfers.blocks},
     }
@@ -30,9 +35,17 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     cells["empty_holds"] = dict(state.pendings.empty_holds)
     reversed_refunds, first = state.transfers.reversed_amounts.reversed_refunds, state.transfers.firsts[0]
     cells["reversed_refunds"] = {row: amount for row, amount in reversed_refunds.items() if amount and row >= first}
+    accounts, histories, count = state.accounts, state.histories.rows, len(state.accounts)
+    cells["histories.rows"] = [histories[row].tolist() for row in range(count)]
+    cells["histories.checkpoints"] = plain(histories.checkpoints)
+    cells["details"] = plain(
+        [accounts.details.references_between(0, count), accounts.details.metadata_between(0, count)]
+    )
+    cells["sparse"] = [list(column.items(0, count)) for column in (accounts.first_limits, accounts.changed_metadata)]
+    cells["accounts.rows"] = len(accounts.rows), [accounts.rows[id_] for id_ in accounts.ids]
     for name, table in tables.items():
         for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
-            if f"{name}.{column}" not in WITHOUT_MEANING and column not in ELSEWHERE:
+            if f"{name}.{column}" not in {*WITHOUT_MEANING, "accounts.rows"} and column not in ELSEWHERE:
                 cells[f"{name}.{column}"] = plain(getattr(table, column))
     return cells
 
@@ -40,7 +53,7 @@ def contents(state: LedgerTables) -> dict[str, Any]:
 def plain(column: Any) -> Any:
     if isinstance(column, array):
         return column.tolist()
-    if isinstance(column, list) or (native.IS_COMPILED and isinstance(column, native.Texts)):
+    if isinstance(column, list) or (native.IS_COMPILED and isinstance(column, native.Texts | native.InternedTexts)):
         return [plain(cell) for cell in column]
     if isinstance(column, ReversedAmounts):
         return list(column)

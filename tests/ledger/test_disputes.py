@@ -54,9 +54,7 @@ def test_a_refund_that_was_reversed_under_any_version_can_be_made_again(before, 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_a_partial_refund_after_a_reversed_one_does_not_pass_for_the_rest(is_sealed):
-    bank = SealingLedger(6)
-    bank.sealed = OnDisk()
-    bank.restore(bank.snapshot())
+    bank = SealingLedger(6, OnDisk())
     bank.pay(ORDER, replace(DISPUTE, amount=100), WON, part := on("order", "part", F.REVERSAL, 10))
     if is_sealed:
         restart(bank)
@@ -76,9 +74,7 @@ def test_reversing_a_transaction_cannot_refund_a_payment_twice():
 
 
 def test_all_refunds_of_a_payment_are_read_from_sealed_files():
-    bank = SealingLedger(6)
-    bank.sealed = OnDisk()
-    bank.restore(bank.snapshot())
+    bank = SealingLedger(6, OnDisk())
     parts = [on("order", f"part{number}", F.REVERSAL, 1) for number in range(600)]
     bank.pay(replace(ORDER, amount=600), *parts)
     bank.pay(*(on(part.id, f"won-{part.id}", F.REVERSAL) for part in parts[1::2]))

@@ -13,7 +13,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.tables.accounts import CHECKPOINT_ROWS
+from raftpay.ledger.tables.account_histories import CHECKPOINT_ROWS
 from tests.ledger.table_contents import contents
 
 LINKED, PENDING, REVERSAL = TransferFlag.LINKED, TransferFlag.PENDING, TransferFlag.REVERSAL

@@ -21,7 +21,7 @@ from raftpay.ledger import (
     TransferQuery,
 )
 from raftpay.ledger.query.queries import ROWS_PER_PAGE_MAX
-from raftpay.ledger.tables.accounts import CHECKPOINT_ROWS
+from raftpay.ledger.tables.account_histories import CHECKPOINT_ROWS
 
 SECOND = 10**9
 

@@ -98,8 +98,8 @@ def test_a_cut_image_is_refused_and_the_ledger_stays_what_it_was() -> None:
 
 def test_balances_that_do_not_follow_from_the_transfers_are_refused() -> None:
     ledger = a_ledger()
+    ledger._tables.accounts.debits_posted[5] += 1
     snapshot = ledger.snapshot()
-    snapshot._limits_and_balances[2][5] += 1
 
     with pytest.raises(ValueError, match="do not follow"):
         Ledger().load(snapshot.chunks())()
@@ -171,17 +171,6 @@ def test_many_reversals_and_changed_limits_are_carried_in_blocks() -> None:
     again = Command(ledger.time + 1, [CreateTransfers([Transfer("x", "", "", 6, flags=reversal, target_id="t3")])])
     assert restored.apply(again) == ledger.apply(again)
     assert restored.lookup_accounts(["l"]) == ledger.lookup_accounts(["l"])
-
-
-def test_the_room_of_an_image_is_had_with_the_accounts() -> None:
-    """To have it from the system takes longer than to copy: not within the image, for which all wait."""
-    ledger = a_ledger()
-    restored = Ledger()
-    restored.load(ledger.snapshot().chunks())()
-    ledger.apply(Command(ledger.time + 1, [CreateAccounts([Account(f"new{number}", "EUR") for number in range(99)])]))
-
-    for one in (ledger, restored):
-        assert [len(room) for room in one._buffers._arrays] == [one.account_count] * 5
 
 
 def test_a_state_that_is_loaded_takes_its_place_when_it_is_called() -> None:

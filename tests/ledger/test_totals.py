@@ -19,6 +19,7 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables import totals
+from tests.ledger.test_window import Pair
 
 
 def ledger_of_the_rich(sizes: WindowSizes) -> Ledger:
@@ -90,11 +91,12 @@ def test_there_is_no_answer_if_rows_came_and_left_between_two_slices(monkeypatch
         next(slices)
 
 
-def test_a_snapshot_whose_debits_differ_from_its_credits_is_refused(monkeypatch) -> None:
+def test_a_snapshot_whose_debits_differ_from_its_credits_is_refused() -> None:
     """Even if the replay of its rows finds nothing, as with a fault that is older than they are."""
-    monkeypatch.setattr("raftpay.ledger.snapshot.loader._SnapshotLoader._replay", lambda _: [])
-    ledger = ledger_of_the_rich(WindowSizes())
-    ledger._tables.accounts.debits_posted[1] += 1
+    pair = Pair()
+    pair.fill("x", 60)
+    ledger = pair.dropping
+    ledger._tables.accounts.debits_posted[2] += 1
 
     with pytest.raises(ValueError, match="debits and credits in EUR differ"):
         ledger.load(ledger.snapshot().chunks())

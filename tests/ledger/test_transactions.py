@@ -41,8 +41,8 @@ EXCHANGE = Transaction(
 class SealingLedger(Real):
     """A ledger whose rows leave memory at once."""
 
-    def __init__(self, version: int = 4) -> None:
-        super().__init__(WindowSizes(1, 1), sealed=SealedInMemory(), version=version)
+    def __init__(self, version: int = 4, sealed: SealedInMemory | None = None) -> None:
+        super().__init__(WindowSizes(1, 1), sealed=sealed or SealedInMemory(), version=version)
         self.send(CreateAccounts(ACCOUNTS))
 
     def send(self, *requests: object) -> list[str]:

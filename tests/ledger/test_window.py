@@ -1,6 +1,5 @@
 """What leaves the memory, and what the ledger says and refuses afterwards. The model's runs drop rows at random."""
 
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -21,7 +20,7 @@ from raftpay.ledger import (
 from raftpay.ledger.query import queries
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.tables.accounts import CHECKPOINT_ROWS
+from raftpay.ledger.tables.account_histories import CHECKPOINT_ROWS
 from tests.ledger.real import pages
 from tests.ledger.sealed_in_memory import SealedInMemory, movements
 
@@ -110,8 +109,8 @@ def test_a_segment_has_the_rows_accounts_and_balances_of_its_time_also_after_the
     assert [rows.account_ids[m.debit] for m in transfers] == [r.debit_account for r in shown if r]
     assert rows.accounts.ids == ["a", "b", "c", "closing", "late"]
     assert [transfers[1].target_amount, transfers[1].link] == [7, 0]
-    assert [list(column) for column in rows.opening] == [[], [], [], []]
-    assert [column[0] for column in rows.closing] == [0, 5 + rows.last - 2, 0, 0]
+    assert [list(column) for column in rows.opening.balances(range(5))] == [[0] * 5] * 4
+    assert [column[0] for column in rows.closing.balances(range(5))] == [0, 5 + rows.last - 2, 0, 0]
     assert list(movements(rows)) == pair.sealed.movements
 
 
@@ -334,9 +333,9 @@ def test_nothing_of_a_dropped_block_stays_in_memory_but_what_is_open() -> None:
     assert tables.transfers.prefetched == {}
     assert tables.failed_ids == {}
     assert len(tables.histories.rows[0]) <= window + CHECKPOINT_ROWS
-    assert [len(rows) for rows in tables.histories.rows[2:4]] == [0, 0]
-    assert len(tables.histories.checkpoints.get(0, ())) <= 4 * (window // CHECKPOINT_ROWS + 1)
-    assert set(tables.histories.checkpoints) <= {0, 1}
+    assert len(tables.histories.rows) == 2
+    assert len(tables.histories.rows.checkpoints.get(0, ())) <= 4 * (window // CHECKPOINT_ROWS + 1)
+    assert set(tables.histories.rows.checkpoints) <= {0, 1}
 
 
 def test_the_histories_of_all_accounts_are_trimmed_however_often_the_base_moves() -> None:
@@ -474,18 +473,6 @@ def test_what_is_not_sealed_is_never_dropped() -> None:
 
     with pytest.raises(AssertionError, match="segment 0 is not sealed"):
         pair.keeping.drop_before(1)
-
-
-def test_the_columns_of_a_dropped_cut_are_used_again_also_for_more_accounts() -> None:
-    pair = Pair()
-    pair.fill("x", 60)
-    column = weakref.ref(pair.dropping.boundaries[0].balances[3])
-    pair.apply(Command(pair.keeping.time + 1, [CreateAccounts([Account("new", "EUR")])]))
-
-    pair.fill("y", 60)
-
-    assert any(column() is used for used in pair.dropping.boundaries[-1].balances)
-    assert pair.dropping.boundaries[-1] == pair.keeping.boundaries[-1]
 
 
 def test_an_image_stays_as_it_was_however_many_cuts_are_dropped_while_it_is_written() -> None:

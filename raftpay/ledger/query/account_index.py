@@ -49,8 +49,8 @@ class AccountIndex:
         accounts, row = self._accounts, len(self._metadata)
         if row < len(accounts):
             self._metadata.append("")
-            if accounts.references[row]:
-                self._add(("", accounts.references[row]), row)
+            if reference := accounts.details.reference(row):
+                self._add(("", reference), row)
         elif accounts.stale:
             row = accounts.stale.popitem()[0]
         else:

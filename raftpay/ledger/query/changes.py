@@ -310,7 +310,7 @@ class _Page:
             self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
             if is_shown(accounts.ids[account], self._prefix):
                 self.items.append(self._opening(account, first_action_time, is_linked=is_linked))
-                self.size += len(accounts.first_metadata[account])
+                self.size += len(accounts.details.metadata(account))
             if not self.at.account % EVENTS_PER_SLICE:
                 yield
         self._end_chain()
@@ -415,7 +415,7 @@ class _Page:
             debits_posted=0,
             credits_pending=0,
             credits_posted=0,
-            metadata=decode_metadata(self._accounts.first_metadata[account]),
+            metadata=decode_metadata(self._accounts.details.metadata(account)),
         )
         return Change(
             self._sequence,

@@ -397,7 +397,7 @@ class Queries:
                 accounts.ids[row].startswith(query.prefix)
                 and (query.currency is None or accounts.currencies[row] == query.currency)
                 and (query.status is None or accounts.status(row) == query.status)
-                and (query.reference is None or accounts.references[row] == query.reference)
+                and (query.reference is None or accounts.details.reference(row) == query.reference)
                 and (not query.metadata or _has_pairs(accounts.metadata_of(row), query.metadata))
             )
 

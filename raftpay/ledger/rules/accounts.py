@@ -47,7 +47,7 @@ class AccountOpener:
             return None
         if event.flags != accounts.flags[row]:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_FLAGS
-        if event.reference != accounts.references[row]:
+        if event.reference != accounts.details.reference(row):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_REFERENCE
         if event.currency != accounts.currencies[row]:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_CURRENCY
@@ -55,7 +55,7 @@ class AccountOpener:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_CODE
         if event.overdraft_limit != accounts.first_limit(row):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_OVERDRAFT_LIMIT
-        if event.metadata and encode_metadata(event.metadata) != accounts.first_metadata[row]:
+        if event.metadata and encode_metadata(event.metadata) != accounts.details.metadata(row):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateAccountResult.EXISTS
 

@@ -53,9 +53,11 @@ def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult
         if is_forced:
             tables.use_cards()
     elif request.action == OperatorAction.FREEZE:
+        accounts.save(row)
         accounts.guards[row] |= FROZEN
     else:
         assert request.action == OperatorAction.UNFREEZE
+        accounts.save(row)
         accounts.guards[row] &= ~FROZEN
     if tables.v4_start is not None:
         tables.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(request.action), row, NoteDetails(time, limit))
@@ -68,8 +70,7 @@ def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced:
     balance = accounts.credits_posted[row] - accounts.debits_posted[row]
     if spendable(balance, accounts.debits_pending[row], limit) < 0 and not is_forced:
         return OperatorResult.OVERDRAFT_LIMIT_BELOW_USE
-    accounts.first_limits.setdefault(row, accounts.limits[row])
-    accounts.limits[row] = limit
+    accounts.set_limit(row, limit)
     return OperatorResult.DONE
 
 
@@ -83,6 +84,7 @@ def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> Op
     pairs = {key: value for key, value in merged.items() if value is not None}
     if not is_valid_metadata(pairs):
         return OperatorResult.METADATA_INVALID
+    accounts.save(row)
     accounts.changed_metadata[row] = text = encode_metadata(pairs)
     accounts.stale[row] = None
     tables.note(NoteKind.METADATA, row, NoteDetails(time), text)
@@ -97,7 +99,7 @@ def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
     accounts = tables.accounts
     for row in [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]:
         tables.note(NoteKind.FREEZE, row, NoteDetails(time))
-    for row, first_limit in sorted(accounts.first_limits.items()):
+    for row, first_limit in accounts.first_limits.items(0, len(accounts)):
         if accounts.limits[row] != first_limit:
             tables.note(NoteKind.OVERDRAFT_LIMIT, row, NoteDetails(time, accounts.limits[row]))
 

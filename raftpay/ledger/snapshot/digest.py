@@ -12,7 +12,6 @@ Nodes compare their state continuously, and cannot hash a million balances each 
 everything hashed so far and a rotating part of the mutable state.
 """
 
-import sys
 from array import array
 from hashlib import blake2b, sha256
 from itertools import groupby
@@ -23,6 +22,7 @@ from msgspec import Struct, msgpack
 from raftpay import native
 from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column, RowBlock
 from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.account_columns import pack_numbers, texts_between
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 # Accounts are added to the running hash in groups of this size.
@@ -30,26 +30,15 @@ ACCOUNTS_FOLDED: Final = 4096
 DIGEST_BYTES: Final = 32
 # The full digest yields after hashing this many bytes, which takes about a millisecond.
 _HASHED_BYTES: Final = 1 << 20
+# It reads one column of this many accounts at a time, which is at most as many bytes.
+_HASHED_ACCOUNTS: Final = _HASHED_BYTES // 8
+# The mutable columns are hashed in this order: the guards, the limits, and the four balances.
+_HASHED_COLUMNS: Final = (5, 4, 0, 1, 2, 3)
 # One partial digest (`sample`) covers this many accounts and this many holds, which takes about a millisecond.
 _SAMPLED_ACCOUNTS: Final = 16_384
 _SAMPLED_PENDINGS: Final = 262_144
 # The columns are hashed in this order: by the version that added them, and text columns first within a version.
 _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
-
-
-def pack_numbers(numbers: "array[int]") -> bytes:
-    """Return the numbers as little-endian bytes, whatever the machine's byte order."""
-    if sys.byteorder == "big":
-        numbers = numbers[:]
-        numbers.byteswap()
-    return numbers.tobytes()
-
-
-def unpack_numbers(typecode: str, data: bytes) -> "array[int]":
-    numbers: array[int] = array(typecode, data)
-    if sys.byteorder == "big":
-        numbers.byteswap()
-    return numbers
 
 
 def packed_texts(texts: list[str]) -> bytes:
@@ -131,7 +120,7 @@ class StateHasher:
         return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
 
     def hexdigest(self) -> Slices[str]:
-        """Compute the digest of the whole state. The state is copied before the first yield, and hashed afterwards."""
+        """Compute the digest of the whole state. Commands that are applied after the first yield do not change it."""
         self.fold_accounts()
         accounts, transfers = self._tables.accounts, self._tables.transfers
         copies = [
@@ -140,13 +129,16 @@ class StateHasher:
             self._pack_accounts(self._folded, len(accounts)),
             _pack_block(transfers.open),
         ]
-        copies += map(pack_numbers, (accounts.guards, accounts.limits, *accounts.balance_columns(), self._statuses))
+        view, statuses = accounts.view(), pack_numbers(self._statuses)
         state = blake2b(digest_size=DIGEST_BYTES)
         for copy in copies:
-            for first in range(0, len(copy), _HASHED_BYTES):
-                if first:
+            yield from _hash_in_slices(state, copy)
+        for index in _HASHED_COLUMNS:
+            for first in range(0, len(view), _HASHED_ACCOUNTS):
+                if len(view) > _HASHED_ACCOUNTS:
                     yield
-                state.update(memoryview(copy)[first : first + _HASHED_BYTES])
+                state.update(pack_numbers(view.column(index, range(first, min(first + _HASHED_ACCOUNTS, len(view))))))
+        yield from _hash_in_slices(state, statuses)
         return state.hexdigest()
 
     @property
@@ -170,13 +162,13 @@ class StateHasher:
     def _pack_accounts(self, first: int, last: int) -> bytes:
         accounts, later = self._tables.accounts, list[bytes]()
         if self._tables.v4_start is not None and last > self._tables.v4_start.account:
-            texts = accounts.callers[first:last], accounts.first_metadata[first:last]
+            texts = texts_between(accounts.callers, first, last), accounts.details.metadata_between(first, last)
             later = [*map(packed_texts, texts), pack_numbers(accounts.first_rows[first:last])]
         return b"".join(
             (
-                packed_texts(accounts.ids[first:last]),
-                packed_texts(accounts.currencies[first:last]),
-                packed_texts(accounts.references[first:last]),
+                packed_texts(texts_between(accounts.ids, first, last)),
+                packed_texts(texts_between(accounts.currencies, first, last)),
+                packed_texts(accounts.details.references_between(first, last)),
                 pack_numbers(accounts.codes[first:last]),
                 pack_numbers(accounts.flags[first:last]),
                 pack_numbers(accounts.created_at[first:last]),
@@ -184,6 +176,13 @@ class StateHasher:
                 *later,
             )
         )
+
+
+def _hash_in_slices(state: blake2b, data: bytes) -> Slices[None]:
+    for first in range(0, len(data), _HASHED_BYTES):
+        if first:
+            yield
+        state.update(memoryview(data)[first : first + _HASHED_BYTES])
 
 
 def _part(turn: int, count: int, size: int) -> slice:

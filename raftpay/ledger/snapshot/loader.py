@@ -4,19 +4,18 @@ Whatever can be derived is derived again rather than trusted: the id indexes, th
 segment boundaries, and the queue of expiries. Everything else is checked for consistency.
 """
 
-import sys
 from array import array
-from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, compress, pairwise, repeat
 from operator import lt
 from typing import Final, NamedTuple
 
 from raftpay import native
 from raftpay.ledger.results import NO_REFUSAL
-from raftpay.ledger.row import FIRST_VERSION, PENDING, REVERSAL, LedgerRow, RowBlock, RowColumns
+from raftpay.ledger.row import FIRST_VERSION, PENDING, REVERSAL, LedgerRow, RowBlock, RowColumns, joined_texts
 from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.slices import run_slices
-from raftpay.ledger.snapshot.digest import HasherState, pack_numbers, unpack_numbers
+from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.snapshot.messages import (
     PART_ROWS,
     AccessPart,
@@ -25,7 +24,6 @@ from raftpay.ledger.snapshot.messages import (
     BlockHead,
     FailedPart,
     FirstLimitsPart,
-    Item,
     LedgerHead,
     LedgerPart,
     MetadataPart,
@@ -43,7 +41,8 @@ from raftpay.ledger.snapshot.messages import (
 )
 from raftpay.ledger.snapshot.window import SegmentBoundary, WindowSizes
 from raftpay.ledger.system_rows import hold_id, is_successor
-from raftpay.ledger.tables.accounts import Accounts
+from raftpay.ledger.tables.account_columns import number_texts, pack_numbers, pack_texts, unpack_numbers, zeros
+from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN, RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
 from raftpay.ledger.tables.row_store import remember
@@ -93,14 +92,21 @@ class _SnapshotLoader:
         # A RunsPart carries some text columns of the RowsPart that follows it. They wait here for that RowsPart.
         self._later_texts: list[list[str]] = []
         self._open_count = 0
-        self._opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
+        # An AccountsPart waits here for the next message, which may be its AccountDetailsPart.
+        self._accounts_part: AccountsPart | None = None
+        # The accounts start with their opening balances, of which `_opening_count` have been read so far. Replaying the
+        # rows must lead to the balances in `_final`.
+        self._opening_count = 0
+        self._final: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
 
     def add(self, part: LedgerPart) -> None:
         tables = self._tables
-        if isinstance(part, AccountsPart):
-            _add_accounts(tables.accounts, part)
+        if self._accounts_part is not None:
+            self._add_accounts(self._accounts_part, part if isinstance(part, AccountDetailsPart) else None)
         elif isinstance(part, AccountDetailsPart):
-            _complete_accounts(tables.accounts, part)
+            raise ValueError("the ledger snapshot is corrupt: it has details of accounts that do not come before them")
+        if isinstance(part, AccountsPart | AccountDetailsPart):
+            self._accounts_part = part if isinstance(part, AccountsPart) else None
         elif isinstance(part, MetadataPart):
             tables.accounts.changed_metadata.update(part.pairs)
         elif isinstance(part, Version4Part):
@@ -109,7 +115,7 @@ class _SnapshotLoader:
         elif isinstance(part, RunsPart):
             self._later_texts = [_expanded(unpack_numbers("i", counts), texts) for counts, texts in part.columns]
         elif isinstance(part, OpeningPart):
-            _extend(self._opening, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
+            self._set_opening(part)
         elif isinstance(part, StatusesPart):
             tables.pendings.statuses.frombytes(part.statuses)
         elif isinstance(part, FirstLimitsPart):
@@ -127,6 +133,23 @@ class _SnapshotLoader:
             self._blocks.append(RowBlock(part.first, part.first_slot, part.first_failed))
         else:
             self._add_to_block(part)
+
+    def _add_accounts(self, part: AccountsPart, details: AccountDetailsPart | None) -> None:
+        count, self._accounts_part = len(part.ids), None
+        _extend(self._final, part.balances, rows=count)
+        try:
+            _add_accounts(self._tables.accounts, part, details)
+        except ValueError as error:
+            raise ValueError(f"the ledger snapshot is corrupt: {error}") from error
+
+    def _set_opening(self, part: OpeningPart) -> None:
+        first, found = self._opening_count, [array("q") for _ in self._final]
+        _extend(found, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
+        self._opening_count += len(found[0])
+        if self._opening_count > len(self._tables.accounts):
+            raise ValueError("the ledger snapshot is corrupt: it has opening balances of more accounts than it has")
+        for column, cells in zip(self._tables.accounts.balance_columns(), found, strict=True):
+            column[first : self._opening_count] = cells
 
     def _add_to_block(self, part: RowsPart | FailedPart | RefusalsPart) -> None:
         if not self._blocks:
@@ -156,7 +179,7 @@ class _SnapshotLoader:
         tables.transfers.last_timestamp, tables.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
         tables.transfers.is_out_of_order, tables.transfers.expiries = head.is_out_of_order, head.expiries
         tables.volume = int(head.volume)
-        self._number_accounts()
+        self._check_accounts()
         self._join_blocks()
         self._check_accounts_of_transfers()
         self._check_pendings()
@@ -172,19 +195,12 @@ class _SnapshotLoader:
                 raise ValueError(f"debits and credits in {line.currency} differ: {line}")
         return LoadedTables(tables, head.fold, boundaries, head.time)
 
-    def _number_accounts(self) -> None:
+    def _check_accounts(self) -> None:
         accounts, head = self._tables.accounts, self._head
-        accounts.rows.update((id_, row) for row, id_ in enumerate(accounts.ids))
-        if not len(accounts.rows) == len(accounts.ids) == head.accounts:
-            raise ValueError(
-                f"the ledger snapshot has {len(accounts.ids)} accounts with {len(accounts.rows)} distinct ids, "
-                f"its head says {head.accounts}"
-            )
+        if len(accounts) != head.accounts or self._accounts_part is not None:
+            raise ValueError(f"the ledger snapshot has {len(accounts)} accounts, its head says {head.accounts}")
         if head.fold.folded > head.accounts:
             raise ValueError("the ledger snapshot is corrupt: its digest covers more accounts than it has")
-        if accounts.names is not None:
-            # Build the compiled account index now. Otherwise the first command would wait for up to a million accounts.
-            accounts.names.update(accounts.ids)
 
     def _join_blocks(self) -> None:
         """Add the blocks of rows to the tables, check that they leave no gaps, and index their holds."""
@@ -317,7 +333,7 @@ class _SnapshotLoader:
                 raise ValueError(
                     f"a segment boundary of the ledger snapshot, at row {boundary.row}, is not at the start of a block"
                 )
-        if not head.boundaries or len(self._opening[0]) != head.boundaries[0].accounts:
+        if not head.boundaries or self._opening_count != head.boundaries[0].accounts:
             raise ValueError("the opening balances of the ledger snapshot are not those of its first segment")
 
     def _replay(self) -> list[SegmentBoundary]:
@@ -326,24 +342,15 @@ class _SnapshotLoader:
         This also rebuilds each account's list of rows. Returns the segment boundaries with their balances.
         """
         head, histories = self._head, self._tables.histories
-        columns = self._tables.accounts.balance_columns()
+        accounts = self._tables.accounts
         self._tables.transfers.base = head.boundaries[0].row
         self._tables.transfers.base_segment = head.boundaries[0].number
-        histories.begin_with(self._opening)
-        # Keep the expected balances as bytes, which compare much faster than one number per account.
-        final = [column.tobytes() for column in columns]
-        for column, opening in zip(columns, self._opening, strict=True):
-            column[:] = opening
-            column.frombytes(bytes(8 * (head.accounts - len(opening))))
-        for _ in range(head.accounts):
-            histories.open_account()
         boundaries: list[SegmentBoundary] = []
         waiting = head.boundaries[::-1]
         for number, block in enumerate(self._blocks, start=head.dropped_blocks):
             if waiting and waiting[-1].block == number:
                 at = waiting.pop()
-                debits_pending, debits_posted, credits_pending, credits_posted = (c[: at.accounts] for c in columns)
-                balances = debits_pending, debits_posted, credits_pending, credits_posted
+                balances = accounts.view(at.accounts)
                 boundaries.append(
                     SegmentBoundary(at.number, at.block, at.row, at.failed, at.accounts, at.time, balances)
                 )
@@ -351,7 +358,7 @@ class _SnapshotLoader:
                 native.applying.replay(self._tables, block)
             elif boundaries:
                 histories.replay(block)
-        if any(column.tobytes() != known for column, known in zip(columns, final, strict=True)):
+        if not all(map(_are_equal, accounts.balance_columns(), self._final)):
             raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
         return boundaries
 
@@ -370,33 +377,30 @@ def _retained_part(pendings: Sequence[LedgerRow]) -> RetainedPart:
         raise ValueError("the ledger snapshot is corrupt: a number of a pending transfer is too large") from error
 
 
-def _add_accounts(accounts: Accounts, part: AccountsPart) -> None:
-    accounts.ids.extend(part.ids)
-    shared = accounts.shared_currencies
-    accounts.currencies.extend(shared.setdefault(currency, currency) for currency in part.currencies)
-    accounts.references.extend(part.references)
-    accounts.callers.extend([""] * len(part.ids))
-    accounts.first_metadata.extend([""] * len(part.ids))
-    accounts.first_rows.frombytes(bytes(8 * len(part.ids)))
-    columns = (accounts.codes, accounts.flags, accounts.guards, accounts.limits, accounts.created_at)
-    data = (part.codes, part.flags, part.guards, part.limits, part.created_at)
-    _extend((*columns, *accounts.balance_columns()), (*data, *part.balances), rows=len(part.ids))
+def _are_equal(one: "array[int]", other: "array[int]") -> bool:
+    """Compare two columns in small pieces, so that no single call holds the GIL for long."""
+    return all(one[first:last] == other[first:last] for first, last in spans(max(len(one), len(other))))
 
 
-def _complete_accounts(accounts: Accounts, part: AccountDetailsPart) -> None:
-    first_rows = unpack_numbers("q", part.first_rows)
-    if not len(part.callers) == len(part.first_metadata) == len(first_rows):
-        raise ValueError("the ledger snapshot is corrupt: columns of its accounts differ in length")
-    _replace_last(accounts.callers, list(map(sys.intern, part.callers)))
-    _replace_last(accounts.first_metadata, part.first_metadata)
-    _replace_last(accounts.first_rows, first_rows)
-
-
-def _replace_last(column: MutableSequence[Item], cells: MutableSequence[Item]) -> None:
-    """Replace the last `len(cells)` values of the column, which are placeholders, with `cells`."""
-    if len(cells) > len(column):
-        raise ValueError(f"a part of the ledger snapshot completes {len(cells)} rows, but there are {len(column)}")
-    column[len(column) - len(cells) :] = cells
+def _add_accounts(accounts: Accounts, part: AccountsPart, details: AccountDetailsPart | None) -> None:
+    """Append the accounts of a message, with balances of 0. Raises ValueError if its columns do not fit together."""
+    count = len(part.ids)
+    details = details or AccountDetailsPart([""] * count, [""] * count, bytes(8 * count))
+    (currencies, of_currencies), (callers, of_callers) = number_texts(part.currencies), number_texts(details.callers)
+    packed = PackedAccounts(
+        ids=pack_texts(joined_texts([part.ids])),
+        currencies=(currencies, pack_numbers(of_currencies)),
+        callers=(callers, pack_numbers(of_callers)),
+        codes=part.codes,
+        flags=part.flags,
+        created_at=part.created_at,
+        first_rows=details.first_rows,
+    )
+    values = [*[zeros("q", count)] * 4, unpack_numbers("q", part.limits), unpack_numbers("B", part.guards)]
+    accounts.extend_packed(packed, values)
+    accounts.details.extend(part.references, details.first_metadata)
+    if len(accounts.details) != len(accounts):
+        raise ValueError(f"found {count} accounts with {len(part.references)} references")
 
 
 def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:

@@ -4,12 +4,13 @@ Blocks and segments end after a command, based only on counts of what they conta
 every node. Each node decides for itself when to drop a segment from memory, which changes no result. The segment's rows
 are then read from disk. Only its open holds stay in memory, because commands need them without delay.
 
+Since command version 6, a segment also ends once it has opened many accounts, so that sealing it takes bounded memory.
+
 Dropping takes two steps. First the *base*, the row at which balances and histories in memory start, moves past the
 whole segment. The blocks are then freed during the following commands, because freeing a quarter of a million ids at
 once would block the node for too long.
 """
 
-import sys
 from array import array
 from collections.abc import Sequence
 from itertools import chain, pairwise
@@ -18,24 +19,27 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.ledger.row import RowBlock, join_columns, selected
-from raftpay.ledger.sealed_history import BalanceColumns, SegmentAccounts, SegmentRows
+from raftpay.ledger.sealed_history import SegmentAccounts, SegmentRows
 from raftpay.ledger.snapshot.digest import StateHasher
+from raftpay.ledger.tables.account_columns import texts_between
+from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.holds import RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.row_store import forget, forget_successors, rows_of
+from raftpay.ledger.types import ACCOUNT_SEGMENTS_VERSION
 
-# After segments leave memory, their row numbers are removed gradually from the accounts' lists of rows. Each command
-# cleans up this many accounts, plus one for every _ROWS_PER_TRIMMED rows that it added.
+# After segments leave memory, the accounts that have no later rows gradually lose their histories. Each command looks
+# at this many histories, plus _TRIMMED_PER_ROW for every row that it added.
 _TRIMMED_PER_COMMAND: Final = 256
-_ROWS_PER_TRIMMED: Final = 4
-# When deciding whether a segment is full, this many bytes of metadata count like one row. That bounds its memory.
+_TRIMMED_PER_ROW: Final = 8
+# When deciding whether a segment is full, this many bytes of metadata count like one row or account.
 _METADATA_BYTES_PER_ENTRY: Final = 256
 _INVERTED: Final = bytes((1, 0)) + bytes(range(2, 256))
 
 
 class WindowSizes(Struct, frozen=True):
-    """The minimum sizes of a block and of a segment, counted in rows plus failed ids.
+    """The minimum sizes of a block and of a segment, counted in rows plus failed ids, or a segment's in accounts.
 
     They must be the same on all nodes of a cluster for its whole life, because the digest and the segment boundaries
     depend on them.
@@ -58,8 +62,8 @@ class SegmentBoundary(Struct, frozen=True):
     failed: int
     accounts: int
     time: int
-    # A copy of all accounts' balances at this point. Its arrays are reused only once nothing refers to them.
-    balances: BalanceColumns
+    # A view of the accounts at this point. If the boundary was loaded from a snapshot, only its balances are right.
+    balances: AccountsView
 
 
 class Segment:
@@ -97,15 +101,15 @@ class Segment:
         accounts, first, last = self._accounts, self._begin.accounts, self._end.accounts
         return SegmentAccounts(
             first=first,
-            ids=accounts.ids[first:last],
-            currencies=accounts.currencies[first:last],
-            references=accounts.references[first:last],
+            ids=texts_between(accounts.ids, first, last),
+            currencies=texts_between(accounts.currencies, first, last),
+            references=accounts.details.references_between(first, last),
             codes=accounts.codes[first:last],
             flags=accounts.flags[first:last],
             created_at=accounts.created_at[first:last],
             first_limits=accounts.first_limits_of(first, last),
-            callers=accounts.callers[first:last],
-            metadata=accounts.first_metadata[first:last],
+            callers=texts_between(accounts.callers, first, last),
+            metadata=accounts.details.metadata_between(first, last),
             first_rows=accounts.first_rows[first:last],
         )
 
@@ -119,23 +123,16 @@ class RowWindow:
         self._tables = tables
         self._digest = digest
         self.sizes = sizes
-        # Arrays that are allocated in advance, one at a time, for the copy of all balances at the next segment
-        # boundary. With a million accounts, allocating all of them in one command would delay it too long.
-        self._spare_columns: list[array[int]] = []
-        # The balance arrays of the segment boundary that was dropped last. They are reused for later boundaries.
-        self._dropped: list[array[int]] = []
         # The start of the oldest segment in memory, then the end of each complete segment. The list is never empty.
         self.boundaries = list(boundaries)
         if not boundaries:
             self.boundaries.append(self._new_boundary(number=0, time=0))
+        # The size of the first metadata of the accounts that were opened since the last boundary, up to the account
+        # number `_measured_accounts`.
+        self._measured_accounts, self._opened_bytes = self.boundaries[-1].accounts, 0
 
     def _new_boundary(self, *, number: int, time: int) -> SegmentBoundary:
         accounts, transfers = self._tables.accounts, self._tables.transfers
-        debits_posted, credits_posted = self._copied(accounts.debits_posted), self._copied(accounts.credits_posted)
-        if self.boundaries and self._has_only_posted():
-            debits_pending, _, credits_pending, _ = self.boundaries[-1].balances
-        else:
-            debits_pending, credits_pending = map(self._copied, (accounts.debits_pending, accounts.credits_pending))
         return SegmentBoundary(
             number=number,
             block=transfers.dropped_blocks + len(transfers.blocks) - 1,
@@ -143,45 +140,41 @@ class RowWindow:
             failed=transfers.failed_count,
             accounts=len(accounts),
             time=time,
-            balances=(debits_pending, debits_posted, credits_pending, credits_posted),
+            balances=accounts.view(),
         )
-
-    def _has_only_posted(self) -> bool:
-        """Return whether the current segment has only ordinary transfers: no row with a flag, and no new account."""
-        transfers, last = self._tables.transfers, self.boundaries[-1]
-        blocks = transfers.blocks[last.block - transfers.dropped_blocks :]
-        return last.accounts == len(self._tables.accounts) and all(block.is_plain for block in blocks)
-
-    def _copied(self, column: "array[int]") -> "array[int]":
-        copy = self._spare_columns.pop() if self._spare_columns else array("q")
-        del copy[len(column) :]
-        rows = len(copy)
-        with memoryview(copy) as to, memoryview(column) as source:
-            to[:] = source[:rows]
-        copy.extend(column[rows:])
-        return copy
 
     @property
     def has_dropped(self) -> bool:
         """Return whether some rows have left memory and exist only on disk."""
         return self._tables.transfers.dropped_blocks > 0
 
-    def advance(self, time: int, *, entered: int) -> None:
+    def advance(self, time: int, *, entered: int, version: int) -> None:
         """Close the current block if it is full, and free some old rows. The ledger calls this after each command.
 
-        `time` is the ledger's time, and `entered` is the number of events in the command.
+        `time` is the ledger's time, `entered` the number of events in the command, and `version` its version.
         """
         tables, block = self._tables, self._tables.transfers.open
         if tables.v4_start is not None and not tables.evicts_outcomes:
             self._start_evicting_outcomes()
-        if len(block.ids) + len(block.failed) >= self.sizes.block_entries:
-            self._close_block(time)
+        has_many_accounts = version >= ACCOUNT_SEGMENTS_VERSION and self._has_opened_many_accounts()
+        if has_many_accounts or len(block.ids) + len(block.failed) >= self.sizes.block_entries:
+            self._close_block(time, ends_segment=has_many_accounts)
         if tables.transfers.dropped_blocks < self.boundaries[0].block:
             self._drop_blocks(entered)
         if tables.transfers.retained.thinned:
             tables.transfers.retained.shrink(self._shrunk)
-        if tables.histories.untrimmed:
-            tables.histories.trim(_TRIMMED_PER_COMMAND + entered // _ROWS_PER_TRIMMED)
+        tables.histories.trim(_TRIMMED_PER_COMMAND + entered * _TRIMMED_PER_ROW)
+
+    def _has_opened_many_accounts(self) -> bool:
+        """Return whether the accounts that were opened since the last boundary fill a segment, or their metadata do."""
+        accounts = self._tables.accounts
+        count = len(accounts)
+        if count - self.boundaries[-1].accounts >= self.sizes.segment_entries:
+            return True
+        if count > self._measured_accounts:
+            self._opened_bytes += accounts.details.metadata_bytes(self._measured_accounts, count)
+            self._measured_accounts = count
+        return self._opened_bytes // _METADATA_BYTES_PER_ENTRY >= self.sizes.segment_entries
 
     def _start_evicting_outcomes(self) -> None:
         tables, transfers, kept = self._tables, self._tables.transfers, array("q")
@@ -192,30 +185,16 @@ class RowWindow:
         transfers.reversed_amounts.begin_with(transfers.blocks)
         tables.evicts_outcomes = True
 
-    def _close_block(self, time: int) -> None:
+    def _close_block(self, time: int, *, ends_segment: bool) -> None:
         transfers, last = self._tables.transfers, self.boundaries[-1]
         self._digest.fold_block(transfers.open)
         transfers.add_block(transfers.open.next_block())
         entries = len(transfers) - last.row + transfers.failed_count - last.failed
         closed = transfers.blocks[last.block - transfers.dropped_blocks : -1]
         entries = max(entries, sum(block.metadata_bytes for block in closed) // _METADATA_BYTES_PER_ENTRY)
-        if entries >= self.sizes.segment_entries:
+        if ends_segment or entries >= self.sizes.segment_entries:
             self.boundaries.append(self._new_boundary(number=last.number + 1, time=time))
-        elif entries >= self.sizes.segment_entries // 2 and len(self._spare_columns) < len(last.balances):
-            self._spare_columns.append(self._free_column())
-
-    def _free_column(self) -> "array[int]":
-        """Return an uninitialised array with one slot per account, reusing an old array if possible."""
-        count = len(self._tables.accounts)
-        while self._dropped:
-            # Reuse the array only if no snapshot, segment or boundary still refers to it. The two expected references
-            # are the list's and the argument of `getrefcount`.
-            is_free = sys.getrefcount(self._dropped[-1]) == 2
-            column = self._dropped.pop()
-            if is_free:
-                column.frombytes(bytes(column.itemsize * (count - len(column))))
-                return column
-        return array("q", [0]) * count
+            self._measured_accounts, self._opened_bytes = self.boundaries[-1].accounts, 0
 
     def segments(self) -> list[Segment]:
         """Return the complete segments that have not been dropped, oldest first."""
@@ -238,10 +217,9 @@ class RowWindow:
         """Read the segments before `number` from disk from now on. They must already be stored there."""
         while self.boundaries[0].number < number:
             assert len(self.boundaries) > 1, f"segment {self.boundaries[0].number} is not complete"
-            self._dropped = list(self.boundaries.pop(0).balances)
+            del self.boundaries[0]
         self._tables.transfers.base = self.boundaries[0].row
         self._tables.transfers.base_segment = self.boundaries[0].number
-        self._tables.histories.begin_with(self.boundaries[0].balances)
 
     def _drop_blocks(self, entered: int) -> None:
         """Free some blocks of segments that are on disk: at least one block, and about four rows per new row.

@@ -1,15 +1,15 @@
 """Takes a snapshot of the ledger's whole state and serialises it. ledger.py calls this module, and loader.py reads the
 result back.
 
-Creating a `LedgerSnapshot` is cheap and happens between two commands. It copies the data that changes in place:
-balances, frozen and closed flags, limits and the statuses of holds. For the blocks of rows it keeps references, and for
-append-only columns it keeps only their length. `LedgerSnapshot.chunks` serialises all this later, possibly in another
-thread, while the ledger keeps applying commands. That is safe because the data that was not copied no longer changes.
-Rows that left memory earlier are not in the snapshot, but in the sealed history on disk.
+Creating a `LedgerSnapshot` is cheap and happens between two commands. It copies the statuses of holds, and takes a
+view of the accounts' values that change in place (tables/account_views.py). For the blocks of rows it keeps references,
+and for append-only columns it keeps only their length. `LedgerSnapshot.chunks` serialises all this later, possibly in
+another thread, while the ledger keeps applying commands. That is safe because the data that was not copied no longer
+changes. Rows that left memory earlier are not in the snapshot, but in the sealed history on disk.
 """
 
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import compress
 from typing import Final, cast
 
@@ -17,7 +17,7 @@ from msgspec import Raw, Struct, msgpack, structs
 
 from raftpay import native
 from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, columns_of
-from raftpay.ledger.snapshot.digest import HasherState, pack_numbers, runs_of
+from raftpay.ledger.snapshot.digest import HasherState, runs_of
 from raftpay.ledger.snapshot.messages import (
     ACCESS_VERSION,
     PART_ROWS,
@@ -44,53 +44,21 @@ from raftpay.ledger.snapshot.messages import (
     spans,
 )
 from raftpay.ledger.snapshot.window import RowWindow
+from raftpay.ledger.tables.account_columns import pack_numbers, texts_between
+from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.holds import PendingTable, place_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import entries_of
 from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION
 
-# A snapshot copies five 64-bit columns of the accounts: the overdraft limits and the four balances.
-_COPIED: Final = 5
-
-
-class SnapshotBuffers:
-    """Preallocated buffers into which one snapshot at a time copies the accounts' limits and balances.
-
-    Allocating a large buffer takes longer than filling it. So the buffers are allocated ahead of time, growing a little
-    with each command that opens accounts.
-    """
-
-    def __init__(self) -> None:
-        self._arrays = [array("q") for _ in range(_COPIED)]
-        self._is_lent = False
-
-    def make_room(self, rows: int) -> None:
-        lacking = rows - len(self._arrays[0])
-        if lacking > 0:
-            for buffer in self._arrays:
-                buffer.frombytes(bytes(lacking * buffer.itemsize))
-
-    def lend(self, columns: Sequence["array[int]"]) -> list["array[int]"]:
-        """Return copies of the columns, valid until `give_back`. A copy may have extra values at its end."""
-        if self._is_lent:
-            return [column[:] for column in columns]
-        self._is_lent = True
-        self.make_room(len(columns[0]))
-        for buffer, column in zip(self._arrays, columns, strict=True):
-            memoryview(buffer)[: len(column)] = memoryview(column)
-        return self._arrays
-
-    def give_back(self, arrays: list["array[int]"]) -> None:
-        if arrays is self._arrays:
-            self._is_lent = False
+# A view of the accounts is read for this many messages at a time.
+_PARTS_PER_READ: Final = 16
 
 
 class LedgerSnapshot:
     """A point-in-time view of the ledger, which must be created between two commands."""
 
-    def __init__(
-        self, tables: LedgerTables, fold: HasherState, window: RowWindow, buffers: SnapshotBuffers, *, time: int
-    ) -> None:
+    def __init__(self, tables: LedgerTables, fold: HasherState, window: RowWindow, *, time: int) -> None:
         accounts, transfers, pendings = tables.accounts, tables.transfers, tables.pendings
         self._columns = accounts
         left_out = window.count_needless_blocks()
@@ -120,24 +88,19 @@ class LedgerSnapshot:
             fold=fold,
         )
         # Copy the data that changes in place. Everything else is append-only, or is copied before it changes.
-        self._guards = accounts.guards[:]
         self._statuses, self._slots = pendings.statuses[:], pendings.slots[:]
-        self._first_limits = accounts.first_limits.copy()
-        self._changed_metadata = accounts.changed_metadata.copy()
         self._access = [*tables.access.values()]
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
         self._retained = transfers.retained.parts()
         self._blocks = transfers.blocks[left_out:]
         self._first_status = place_of(self._slots, self._blocks[0].first_slot) if self._v4_start else 0
-        self._opening = window.boundaries[0].balances
-        self._buffers = buffers
-        self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))
+        # These are the accounts at the oldest segment boundary, and now.
+        self._views = [window.boundaries[0].balances, accounts.view()]
 
     def release(self) -> None:
-        """Return the borrowed buffers for reuse. `chunks` must not be called afterwards. Calling this is optional."""
-        self._buffers.give_back(self._limits_and_balances)
-        self._limits_and_balances = []
+        """Free the memory that only this snapshot needs. `chunks` must not be called afterwards."""
+        self._views = []
         self._blocks, self._retained = [], []
 
     def chunks(self) -> Iterator[bytes]:
@@ -151,20 +114,18 @@ class LedgerSnapshot:
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
         yield structs.replace(self._head, version=row_version + 1)
         yield from [self._v4_start] if self._v4_start else []
-        for first, last in spans(self._head.accounts):
-            yield self._accounts(first, last)
+        opening, view = self._views
+        for first, last, values in _values_in_parts(view):
+            yield self._accounts(first, last, values)
             if self._v4_start and last > self._v4_start.account:
-                accounts, part = self._columns, slice(first, last)
-                yield AccountDetailsPart(
-                    accounts.callers[part], accounts.first_metadata[part], pack_numbers(accounts.first_rows[part])
-                )
-        yield from map(MetadataPart, in_parts(self._changed_metadata.items()))
-        for first, last in spans(len(self._opening[0])):
-            yield OpeningPart([pack_numbers(column[first:last]) for column in self._opening])
+                yield self._account_details(first, last)
+        yield from map(MetadataPart, in_parts(view.changed_metadata.items(0, len(view))))
+        for _, _, values in _values_in_parts(opening):
+            yield OpeningPart(values[:4])
         statuses = self._statuses[self._first_status :]
         for first, last in spans(len(statuses)):
             yield StatusesPart(pack_numbers(statuses[first:last]))
-        for pairs in in_parts(self._first_limits.items()):
+        for pairs in in_parts(view.first_limits.items(0, len(view))):
             yield FirstLimitsPart(pairs)
         for pairs in in_parts(entries_of(self._reversed_amounts)):
             yield ReversedPart(pairs)
@@ -212,20 +173,36 @@ class LedgerSnapshot:
             ids = block.failed[first:last]
             yield RefusalsPart(ids, block.refusals[first:last]) if self._v4_start else FailedPart(ids)
 
-    def _accounts(self, first: int, last: int) -> AccountsPart:
+    def _accounts(self, first: int, last: int, values: list[bytes]) -> AccountsPart:
         accounts = self._columns
-        limits, *balances = self._limits_and_balances
+        *balances, limits, guards = values
         return AccountsPart(
-            ids=accounts.ids[first:last],
-            currencies=accounts.currencies[first:last],
-            references=accounts.references[first:last],
+            ids=_texts(accounts.ids, first, last),
+            currencies=_texts(texts_between(accounts.currencies, first, last), 0, last - first),
+            references=_texts(accounts.details.references_between(first, last), 0, last - first),
             codes=pack_numbers(accounts.codes[first:last]),
             flags=pack_numbers(accounts.flags[first:last]),
-            guards=pack_numbers(self._guards[first:last]),
-            limits=pack_numbers(limits[first:last]),
+            guards=guards,
+            limits=limits,
             created_at=pack_numbers(accounts.created_at[first:last]),
-            balances=[pack_numbers(column[first:last]) for column in balances],
+            balances=balances,
         )
+
+    def _account_details(self, first: int, last: int) -> AccountDetailsPart:
+        accounts = self._columns
+        return AccountDetailsPart(
+            callers=_texts(texts_between(accounts.callers, first, last), 0, last - first),
+            first_metadata=_texts(accounts.details.metadata_between(first, last), 0, last - first),
+            first_rows=pack_numbers(accounts.first_rows[first:last]),
+        )
+
+
+def _values_in_parts(view: AccountsView) -> Iterator[tuple[int, int, list[bytes]]]:
+    """Yield each range of accounts that fits in one message, and the packed values that the view has for it."""
+    for start in range(0, len(view), _PARTS_PER_READ * PART_ROWS):
+        values = view.values(range(start, min(start + _PARTS_PER_READ * PART_ROWS, len(view))))
+        for first, last in spans(len(values[0])):
+            yield start + first, start + last, [pack_numbers(column[first:last]) for column in values]
 
 
 def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:

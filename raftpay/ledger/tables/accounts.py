@@ -1,27 +1,41 @@
-"""The table of accounts, and the index of the rows in memory that touched each account.
+"""The table of accounts.
 
 Accounts are stored as a struct of arrays: column[row] belongs to account number `row`, in order of creation. Columns
-are changed in place and never replaced, because other modules keep references to them for speed.
+are changed in place and never replaced, because other modules keep references to them for speed. With compiled code, an
+account costs no Python object (account_columns.py).
 
-An account's *history* lists its row numbers, plus a checkpoint of its four balances after every CHECKPOINT_ROWS-th row.
-Other past balances are recomputed from the previous checkpoint. That takes 18 bytes per transfer instead of 64.
-
-Rows below RowStore.base are read from disk, so their numbers are *dead* weight in a history. They are trimmed from an
-active account at its next checkpoint. Idle accounts are trimmed gradually, because there may be a million of them.
+Only an account's balances, limit, guards and metadata ever change. Whoever changes one of them must call `save` first,
+so that views of earlier moments stay right (account_views.py).
 """
 
 import sys
 from array import array
-from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay import native
+from msgspec import Struct
+
 from raftpay.ledger.fields import decode_metadata, encode_metadata
 from raftpay.ledger.records import AccountRecord, AccountStatus
-from raftpay.ledger.row import EXPIRY, KINDS, NOTE, RowBlock, balance_change
-from raftpay.ledger.sealed_history import BalanceColumns, Balances
-from raftpay.ledger.tables.row_store import RowStore
+from raftpay.ledger.row import new_texts
+from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns
+from raftpay.ledger.tables.account_columns import (
+    LONG_ACCOUNTS,
+    SparseColumn,
+    extend_numbered,
+    index_ids,
+    new_id_index,
+    new_interned_texts,
+    numbered,
+    pack_numbers,
+    pack_texts,
+    reserve_pages,
+    texts_between,
+    unpack_numbers,
+    unpack_texts,
+)
+from raftpay.ledger.tables.account_details import AccountDetails
+from raftpay.ledger.tables.account_views import AccountsView, SavedValues
 from raftpay.ledger.types import Account, AccountFlag
 
 # These are the bits of Accounts.guards. The two limit bits have the same values as in AccountFlag.
@@ -30,6 +44,22 @@ LIMITS_CREDITS: Final = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 FROZEN: Final = 32
 CLOSED: Final = 64
 _OPENED_CLOSED: Final = int(AccountFlag.CLOSED)
+# A view begins a new SavedValues only if the current one has this many entries, so that a reader has few to visit.
+_SAVED_MIN: Final = 4096
+
+
+class PackedAccounts(Struct, frozen=True, array_like=True):
+    """The columns of consecutive accounts that never change, except for their details. Numbers are little-endian."""
+
+    # The ids are in the form that `pack_texts` returns.
+    ids: tuple[bytes, bytes]
+    # Each of these two has the distinct texts, and for each account a 32-bit index into them.
+    currencies: tuple[list[str], bytes]
+    callers: tuple[list[str], bytes]
+    codes: bytes
+    flags: bytes
+    created_at: bytes
+    first_rows: bytes
 
 
 class Accounts:
@@ -45,28 +75,26 @@ class Accounts:
         "currencies",
         "debits_pending",
         "debits_posted",
+        "details",
         "first_limits",
-        "first_metadata",
         "first_rows",
         "flags",
         "guards",
         "ids",
         "limits",
-        "names",
-        "references",
         "rows",
-        "shared_currencies",
+        "saved",
         "stale",
+        "stamps",
+        "view_number",
     )
 
     def __init__(self) -> None:
+        self.ids = new_texts()
         # Maps an account's id to its number, which is its index in every column.
-        self.rows: dict[str, int] = {}
-        # A copy of the id index `self.rows` for the compiled code, which updates the copy before each use.
-        self.names = native.Names() if native.IS_COMPILED else None
-        self.ids: list[str] = []
-        self.currencies: list[str] = []
-        self.references: list[str] = []
+        self.rows = new_id_index(self.ids)
+        self.currencies = new_interned_texts()
+        self.details = AccountDetails()
         self.codes = array("H")
         self.flags = array("H")
         # For each account, the bits LIMITS_DEBITS, LIMITS_CREDITS, FROZEN and CLOSED say what a transfer must check. If
@@ -75,16 +103,14 @@ class Accounts:
         # The current overdraft limit of each account, in minor units.
         self.limits = array("q")
         # The original overdraft limit, by account number, for accounts whose limit an operator has changed.
-        self.first_limits: dict[int, int] = {}
+        self.first_limits = SparseColumn[int]()
         self.created_at = array("q")
         # `callers` says who opened each account, and `first_rows` how many rows the ledger had at that moment. Accounts
         # from before command version 4 have "" and 0.
-        self.callers: list[str] = []
+        self.callers = new_interned_texts()
         self.first_rows = array("q")
-        # The encoded metadata that each account was opened with.
-        self.first_metadata: list[str] = []
         # The current metadata, by account number, for accounts whose metadata has changed since the opening.
-        self.changed_metadata: dict[int, str] = {}
+        self.changed_metadata = SparseColumn[str]()
         # The accounts whose metadata has changed since the search index last read it. This is not replicated state.
         self.stale: dict[int, None] = {}
         # Balances are in minor units, from 0 to 2^63-1. On each side, pending plus posted also stays in that range.
@@ -92,8 +118,11 @@ class Accounts:
         self.debits_posted = array("q")
         self.credits_pending = array("q")
         self.credits_posted = array("q")
-        # Sharing one string object per currency saves memory and makes most comparisons an identity check.
-        self.shared_currencies: dict[str, str] = {}
+        # These three serve the views, and are not replicated state: the number of the newest view, the number that it
+        # had at each account's last change, and the newest of the values that were saved before a change.
+        self.view_number = 0
+        self.stamps = array("I")
+        self.saved = SavedValues(self._viewed_columns())
 
     def __len__(self) -> int:
         return len(self.ids)
@@ -101,10 +130,10 @@ class Accounts:
     def add(self, event: Account, created_at: int, *, caller: str = "", first_row: int = 0) -> int:
         """Open an account that has passed all checks, and return its number. This cannot fail."""
         row = len(self.ids)
-        self.rows[event.id] = row
         self.ids.append(event.id)
-        self.currencies.append(self.shared_currencies.setdefault(event.currency, event.currency))
-        self.references.append(event.reference)
+        self.rows[event.id] = row
+        self.currencies.append(sys.intern(event.currency))
+        self.details.append(event.reference, encode_metadata(event.metadata))
         self.codes.append(event.code)
         self.flags.append(event.flags)
         closed = CLOSED if event.flags & _OPENED_CLOSED else 0
@@ -113,34 +142,143 @@ class Accounts:
         self.created_at.append(created_at)
         self.callers.append(sys.intern(caller))
         self.first_rows.append(first_row)
-        self.first_metadata.append(encode_metadata(event.metadata))
+        self.stamps.append(self.view_number)
         for balances in self.balance_columns():
             balances.append(0)
+        self.note_grown(row)
         return row
 
     def roll_back(self) -> None:
         """Undo the last `add`, when a linked chain of accounts fails. The account cannot have any transfers yet."""
         assert not any(balances[-1] for balances in self.balance_columns())
-        del self.rows[self.ids.pop()]
-        for column in (self.currencies, self.references, self.callers, self.first_metadata):
+        del self.rows[self.ids[-1]]
+        self.details.pop()
+        for column in self._all_columns():
             column.pop()
-        self.first_rows.pop()
-        for numbers in (self.codes, self.flags, self.guards, self.limits, self.created_at, *self.balance_columns()):
-            numbers.pop()
 
-    def balance_columns(self) -> tuple["array[int]", "array[int]", "array[int]", "array[int]"]:
+    def note_grown(self, before: int) -> None:
+        """Prepare the columns for further growth if they have just become long. They had `before` accounts."""
+        if before < LONG_ACCOUNTS <= len(self.ids):
+            reserve_pages(self._all_columns())
+
+    def balance_columns(self) -> BalanceColumns:
         """Return the balance columns in their fixed order: debits pending and posted, credits pending and posted."""
         return self.debits_pending, self.debits_posted, self.credits_pending, self.credits_posted
 
-    def first_limit(self, row: int) -> int:
-        return self.first_limits.get(row, self.limits[row])
+    def mutable_columns(self) -> tuple["array[int]", ...]:
+        """Return the columns that change in place: the four balances, the limits and the guards."""
+        return *self.balance_columns(), self.limits, self.guards
+
+    def _viewed_columns(self) -> tuple["array[int]", ...]:
+        return *self.mutable_columns(), self.stamps
+
+    def _fixed_numbers(self) -> tuple["array[int]", ...]:
+        return self.codes, self.flags, self.created_at, self.first_rows
+
+    def _all_columns(self) -> tuple["list[str] | array[int]", ...]:
+        return self.ids, self.currencies, self.callers, *self._fixed_numbers(), *self._viewed_columns()
+
+    # Views.
+
+    def save(self, row: int) -> None:
+        """Keep the account's values for the existing views. Call this before changing any of them."""
+        if self.stamps[row] != self.view_number:
+            debits_pending, debits_posted, credits_pending, credits_posted, limits, guards, stamps = self.saved.columns
+            debits_pending.append(self.debits_pending[row])
+            debits_posted.append(self.debits_posted[row])
+            credits_pending.append(self.credits_pending[row])
+            credits_posted.append(self.credits_posted[row])
+            limits.append(self.limits[row])
+            guards.append(self.guards[row])
+            stamps.append(self.stamps[row])
+            self.saved.accounts.append(row)
+            self.stamps[row] = self.view_number
+
+    def view(self, count: int | None = None) -> AccountsView:
+        """Return a view of all accounts, or of the first `count`, as they are now. Call only between commands."""
+        columns = self._viewed_columns()
+        if len(self.saved.accounts) >= _SAVED_MIN:
+            following = self.saved.following = SavedValues(columns)
+            self.saved = following
+        self.view_number += 1
+        sparse = self.first_limits.copy(), self.changed_metadata.copy()
+        return AccountsView(self.view_number, len(self) if count is None else count, columns, self.saved, sparse)
+
+    # Many accounts at once.
+
+    def packed(self, first: int, last: int) -> PackedAccounts:
+        """Return the columns of the accounts [first, last) that never change. Any thread may call this."""
+        currencies, of_currencies = numbered(self.currencies, first, last)
+        callers, of_callers = numbered(self.callers, first, last)
+        return PackedAccounts(
+            pack_texts(texts_between(self.ids, first, last)),
+            (currencies, pack_numbers(of_currencies)),
+            (callers, pack_numbers(of_callers)),
+            *(pack_numbers(column[first:last]) for column in self._fixed_numbers()),
+        )
+
+    def extend_packed(self, packed: PackedAccounts, values: Sequence["array[int]"]) -> None:
+        """Append stored accounts, with `values` for the `mutable_columns`. The caller must extend `details` too.
+
+        Raises ValueError if the columns do not fit together or an id is taken. The table is then unusable.
+        """
+        first, ids = len(self), unpack_texts(*packed.ids)
+        if not packed.ids[0].isascii():
+            raise ValueError("the id of a stored account has a character that no id can have")
+        self.ids.extend(ids)
+        for texts, (distinct, numbers) in ((self.currencies, packed.currencies), (self.callers, packed.callers)):
+            try:
+                extend_numbered(texts, distinct, unpack_numbers("i", numbers))
+            except IndexError as error:
+                raise ValueError("a stored account has a currency or a caller that is not listed") from error
+        fixed = packed.codes, packed.flags, packed.created_at, packed.first_rows
+        for column, data in zip(self._fixed_numbers(), fixed, strict=True):
+            column.extend(unpack_numbers(column.typecode, data))
+        for column, cells in zip(self.mutable_columns(), values, strict=True):
+            column.extend(cells)
+        self.stamps.extend(array("I", [self.view_number]) * len(ids))
+        if any(len(column) != len(self) for column in self._all_columns()):
+            raise ValueError(f"the columns of the stored accounts from number {first} on differ in length")
+        index_ids(self.rows, self.ids, first)
+        if len(self.rows) != len(self):
+            raise ValueError(f"found {len(self)} stored accounts with {len(self.rows)} distinct ids")
+        self.note_grown(first)
+
+    def overwrite(self, rows: AccountNumbers, values: Sequence["array[int]"]) -> None:
+        """Set these accounts' cells in the `mutable_columns`, and count the accounts as changed.
+
+        This is for loading: it saves nothing, so existing views show the new values too. Raises ValueError if an
+        account does not exist, or if a column has another length than `rows`.
+        """
+        if rows and not 0 <= min(rows) <= max(rows) < len(self):
+            raise ValueError(f"found values of the accounts {min(rows)} to {max(rows)}, but there are {len(self)}")
+        stamps = array("I", [self.view_number]) * len(rows)
+        for column, cells in zip(self._viewed_columns(), (*values, stamps), strict=True):
+            for row, cell in zip(rows, cells, strict=True):
+                column[row] = cell
 
     def first_limits_of(self, first: int, last: int) -> "array[int]":
-        """Return the overdraft limits that the accounts [first, last) were opened with."""
-        return array("q", map(self.first_limit, range(first, last)))
+        """Return the overdraft limits that the accounts [first, last) were opened with. Any thread may call this."""
+        # The limits are read first, because a limit is entered in `first_limits` before it changes.
+        limits = self.limits[first:last]
+        for row, limit in self.first_limits.items(first, last):
+            limits[row - first] = limit
+        return limits
+
+    # Single accounts.
+
+    def set_limit(self, row: int, limit: int) -> None:
+        self.save(row)
+        self.first_limits[row] = self.first_limit(row)
+        self.limits[row] = limit
+
+    def first_limit(self, row: int) -> int:
+        limit = self.first_limits.get(row)
+        return self.limits[row] if limit is None else limit
 
     def metadata_of(self, row: int) -> str:
-        return self.changed_metadata.get(row, self.first_metadata[row])
+        changed = self.changed_metadata.get(row)
+        return self.details.metadata(row) if changed is None else changed
 
     def status(self, row: int) -> AccountStatus:
         guards = self.guards[row]
@@ -153,7 +291,7 @@ class Accounts:
             id=self.ids[row],
             currency=self.currencies[row],
             code=self.codes[row],
-            reference=self.references[row],
+            reference=self.details.reference(row),
             flags=self.flags[row],
             overdraft_limit=self.limits[row],
             status=self.status(row),
@@ -165,199 +303,3 @@ class Accounts:
             metadata=decode_metadata(self.metadata_of(row)),
             by=self.callers[row],
         )
-
-
-CHECKPOINT_ROWS: Final = 32
-# Row numbers that are now on disk are removed from all accounts' lists only every this many times that segments leave
-# memory. A pass over all accounts costs more than keeping the old numbers a little longer.
-_MOVES_PER_TRIM: Final = 8
-# `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost, and is computed twice per transfer.
-CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
-
-_NO_BALANCES: Final[Balances] = (0, 0, 0, 0)
-
-
-class AccountHistories:
-    """Indexes the rows in memory by account, and computes an account's balances after any of its rows."""
-
-    __slots__ = ("_accounts", "_moves", "_next_trimmed", "_transfers", "checkpoints", "opening", "rows", "untrimmed")
-
-    def __init__(self, accounts: Accounts, transfers: RowStore) -> None:
-        self._accounts = accounts
-        self._transfers = transfers
-        # For each account, the ascending numbers of the rows that touched it. The first few may have left memory.
-        self.rows: list[array[int]] = []
-        # The balances of all accounts just before the oldest row that is read from memory. Accounts that were opened
-        # later have no entry. These arrays are shared, so they are replaced and never changed in place.
-        self.opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
-        # For each account, a flat array of its four balances after its 32nd, 64th, ... row in `self.rows`.
-        self.checkpoints: dict[int, array[int]] = {}
-        # How many accounts the current pass that removes old row numbers has yet to visit. The pass continues at
-        # `_next_trimmed` and wraps around.
-        self.untrimmed = 0
-        # How many times segments have left memory since the last pass that removes old row numbers began.
-        self._moves = 0
-        self._next_trimmed = 0
-
-    def open_account(self) -> None:
-        self.rows.append(array("q"))
-
-    def roll_back_account(self) -> None:
-        rows = self.rows.pop()
-        assert not rows
-
-    def add(self, row: int, *, debit: int, credit: int) -> None:
-        """Add a row to the histories of its two accounts. Their balances must already include the row."""
-        rows = self.rows[debit]
-        rows.append(row)
-        if not len(rows) & CHECKPOINT_MASK:
-            self.checkpoint(debit)
-        rows = self.rows[credit]
-        rows.append(row)
-        if not len(rows) & CHECKPOINT_MASK:
-            self.checkpoint(credit)
-
-    def checkpoint(self, account: int) -> None:
-        """Remove the account's rows that have left memory, and store its current balances as a checkpoint.
-
-        This is called when the account's row count reaches a multiple of CHECKPOINT_ROWS. No checkpoint is stored if
-        the count is no longer a multiple after the removal.
-        """
-        dead = self.first_live(account)
-        if dead and len(self.rows[account]) == CHECKPOINT_ROWS:
-            # The account has no checkpoint that must stay aligned with its rows, so remove all the old rows.
-            del self.rows[account][:dead]
-            return
-        if dead:
-            self._trim_account(account, dead)
-        dp, d, cp, c = self._accounts.balance_columns()
-        balances = array("q", (dp[account], d[account], cp[account], c[account]))
-        if account in self.checkpoints:
-            self.checkpoints[account] += balances
-        else:
-            self.checkpoints[account] = balances
-
-    def roll_back(self, account: int) -> None:
-        """Remove the account's last row. To undo `add`, call this for both accounts of the row."""
-        rows = self.rows[account]
-        if not len(rows) & CHECKPOINT_MASK:
-            del self.checkpoints[account][-4:]
-            if not self.checkpoints[account]:
-                del self.checkpoints[account]
-        rows.pop()
-
-    def replay(self, block: RowBlock) -> None:
-        """Apply a block of transfer rows to the accounts' balances and row lists, while a snapshot is loaded."""
-        debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
-        columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
-        for row, (debit, credit, flags, amount, reserved) in enumerate(zip(*columns, strict=True), block.first):
-            if flags == NOTE:
-                continue
-            if flags & KINDS:
-                pending, posted = balance_change(flags, amount, reserved)
-                debits_pending[debit] += pending
-                credits_pending[credit] += pending
-            else:
-                posted = amount
-            debits_posted[debit] += posted
-            credits_posted[credit] += posted
-            self.add(row, debit=debit, credit=credit)
-
-    # Trimming rows that have left memory.
-
-    def begin_with(self, opening: BalanceColumns) -> None:
-        """Set the balances from which the rows in memory start: those after the last segment that was freed."""
-        self.opening = opening
-        self._moves += 1
-        if self._moves == _MOVES_PER_TRIM:
-            self.untrimmed, self._moves = len(self.rows), 0
-
-    def trim(self, count: int) -> None:
-        """Remove rows that are now on disk from up to `count` more accounts. Call only between commands."""
-        first = self._next_trimmed if self._next_trimmed < len(self.rows) else 0
-        end = min(first + min(count, self.untrimmed), len(self.rows))
-        base = self._transfers.base
-        for account in range(first, end):
-            rows = self.rows[account]
-            if rows and rows[0] < base:
-                self._trim_account(account, len(rows) if rows[-1] < base else self.first_live(account))
-        self.untrimmed -= end - first
-        self._next_trimmed = end
-
-    def _trim_account(self, account: int, dead: int) -> None:
-        """Remove up to `dead` of the account's oldest rows.
-
-        Unless all rows go, only a multiple of CHECKPOINT_ROWS is removed, so that the checkpoints stay aligned.
-        """
-        rows = self.rows[account]
-        cut = dead if dead == len(rows) else dead & ~CHECKPOINT_MASK
-        if cut:
-            del rows[:cut]
-            if cut >= CHECKPOINT_ROWS:
-                self._trim_checkpoints(account, cut // CHECKPOINT_ROWS)
-
-    def _trim_checkpoints(self, account: int, count: int) -> None:
-        checkpoints = self.checkpoints[account]
-        del checkpoints[: 4 * count]
-        if not checkpoints:
-            del self.checkpoints[account]
-
-    # Reading an account's history.
-
-    def first_live(self, account: int) -> int:
-        """Return the position, in the account's history, of the first row that is still read from memory."""
-        rows, base = self.rows[account], self._transfers.base
-        return bisect_left(rows, base) if rows and rows[0] < base else 0
-
-    def last_not_after(self, account: int, time: int) -> int | None:
-        """Return the position of the account's last row in memory at or before `time`, or None if there is none."""
-        positions, first = range(len(self.rows[account])), self.first_live(account)
-        end = bisect_right(positions, time, first, key=lambda position: self._sort_time(account, position))
-        return end - 1 if end > first else None
-
-    def _sort_time(self, account: int, position: int) -> int:
-        """Return a key for a binary search by time: the smallest timestamp of the account's rows from `position` on.
-
-        The key equals the row's own timestamp, unless a transfer was imported with a time before an existing expiry.
-        """
-        transfers, rows = self._transfers, self.rows[account]
-        block = transfers.block_of(rows[position])
-        timestamp = block.timestamps[rows[position] - block.first]
-        if transfers.is_out_of_order:
-            for block, offset in transfers.places(rows[behind] for behind in range(position, len(rows))):
-                timestamp = min(timestamp, block.timestamps[offset])
-                if block.flags[offset] != EXPIRY:
-                    break
-        return timestamp
-
-    def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
-        """Return the account's balances after the rows at `positions`, ascending indexes into its row list."""
-        rows, checkpoints = self.rows[account], self.checkpoints.get(account)
-        answers: list[Balances] = []
-        balances, done = self._opening_of(account), self.first_live(account)
-        for position in positions:
-            count = position + 1
-            kept = count // CHECKPOINT_ROWS
-            if kept * CHECKPOINT_ROWS > done:
-                assert checkpoints is not None
-                dp, d, cp, c = checkpoints[4 * kept - 4 : 4 * kept]
-                balances, done = (dp, d, cp, c), kept * CHECKPOINT_ROWS
-            for block, offset in self._transfers.places(rows[done:count]):
-                balances = _after(balances, account, block, offset)
-            done = count
-            answers.append(balances)
-        return answers
-
-    def _opening_of(self, account: int) -> Balances:
-        if account >= len(self.opening[0]):
-            return _NO_BALANCES
-        debits_pending, debits_posted, credits_pending, credits_posted = (column[account] for column in self.opening)
-        return debits_pending, debits_posted, credits_pending, credits_posted
-
-
-def _after(balances: Balances, account: int, block: RowBlock, offset: int) -> Balances:
-    debits_pending, debits_posted, credits_pending, credits_posted = balances
-    pending, posted = block.change(offset)
-    if block.debits[offset] == account:
-        return debits_pending + pending, debits_posted + posted, credits_pending, credits_posted
-    return debits_pending, debits_posted, credits_pending + pending, credits_posted + posted

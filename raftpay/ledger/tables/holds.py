@@ -4,8 +4,8 @@ memory. ledger_tables.py opens and ends holds, and moves the balances.
 Holds are numbered in order of creation, and a hold's number is called its *slot*.
 
 An open hold stays in memory when its block is dropped, because it can still be posted or voided, or expire. These
-*retained* holds are kept as columns, one part per block, because there may be a million of them. A part never changes.
-Once half of its holds have ended, a copy without those holds replaces it.
+*retained* holds are kept as columns, in parts, because there may be a million of them. A part never changes. Once half
+of its holds have ended, a copy without those holds replaces it. Small neighbouring parts are replaced by a joined one.
 """
 
 from array import array
@@ -16,7 +16,7 @@ from typing import Final
 
 from raftpay import native
 from raftpay.ledger.records import PendingStatus
-from raftpay.ledger.row import PENDING, POST, VOID, LedgerRow, RowColumns, selected
+from raftpay.ledger.row import PENDING, POST, VOID, LedgerRow, RowColumns, join_columns, selected
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
 NANOSECONDS: Final = 10**9
@@ -27,9 +27,14 @@ VOIDED: Final = 2
 EXPIRED: Final = 3
 STATUS_NAMES: Final[tuple[PendingStatus, ...]] = ("pending", "posted", "voided", "expired")
 
-# Ended holds stay in the expiry heap until they reach the top. To bound that waste, the heap is rebuilt when it has
-# more than 2 * open holds + _STALE_SLACK entries.
+# Ended holds stay in the expiry heap until they reach the top. To bound that waste, they are removed whenever it
+# has more than 2 * open holds + _STALE_SLACK entries.
 _STALE_SLACK: Final = 1024
+# Neighbouring parts of the retained holds are joined if they have at most this many holds together, because the columns
+# of even the smallest part take more than two kilobytes.
+_JOINED_HOLDS_MAX: Final = 512
+# After one command, ended holds are removed from parts with about this many holds in all, which takes milliseconds.
+_SHRUNK_HOLDS_MAX: Final = 65_536
 
 
 def expiry_of(pending: LedgerRow) -> int:
@@ -239,13 +244,13 @@ class RetainedPart:
 
 
 class RetainedHolds:
-    """Keeps open holds in memory after their blocks of transfer rows are freed. Each block's holds form one *part*."""
+    """Keeps open holds in memory after their blocks of transfer rows are freed."""
 
     __slots__ = ("_open_counts", "_parts", "first_rows", "first_slots", "shrinks", "thinned")
 
     def __init__(self) -> None:
         self._parts: list[RetainedPart] = []
-        # For each freed block of rows, how many of its holds are still open.
+        # For each part, how many of its holds are still open.
         self._open_counts: list[int] = []
         # The first row number and first hold number that each part had when it was added, for binary search.
         self.first_rows: list[int] = []
@@ -259,7 +264,7 @@ class RetainedHolds:
         return bool(self._parts)
 
     def parts(self) -> list[RetainedPart]:
-        """Return the holds kept in memory, grouped by the freed block of rows they came from. Some may have ended."""
+        """Return the holds kept in memory, in parts. Some may have ended."""
         return self._parts[:]
 
     def part(self, number: int) -> RetainedPart:
@@ -276,6 +281,21 @@ class RetainedHolds:
         self._open_counts.append(len(part))
         self.first_rows.append(part.rows[0])
         self.first_slots.append(part.cells.links[0])
+        self._try_join(len(self._parts) - 2)
+
+    def _try_join(self, number: int) -> None:
+        """Join the part `number` with the following one, if both exist and are small."""
+        if not 0 <= number < len(self._parts) - 1:
+            return
+        one, other = self._parts[number : number + 2]
+        if len(one) + len(other) <= _JOINED_HOLDS_MAX:
+            self._parts[number] = RetainedPart(one.rows + other.rows, join_columns((one.cells, other.cells)))
+            self._open_counts[number] += self._open_counts[number + 1]
+            self._remove(number + 1)
+
+    def _remove(self, number: int) -> None:
+        for column in (self._parts, self._open_counts, self.first_rows, self.first_slots):
+            del column[number]
 
     def of_row(self, row: int) -> LedgerRow:
         """Return the hold with this row number, which must be among the retained holds."""
@@ -292,7 +312,7 @@ class RetainedHolds:
         return part.ledger_row(place)
 
     def note_ended(self, slot: int, count: int) -> None:
-        """Record that `count` holds have ended in the same freed block as hold number `slot`. A rollback passes -1."""
+        """Record that `count` holds have ended in the same part as hold number `slot`. A rollback passes -1."""
         number = bisect_right(self.first_slots, slot) - 1
         self._open_counts[number] -= count
         self.thinned.add(number)
@@ -300,15 +320,22 @@ class RetainedHolds:
     def shrink(self, keep_open: Callable[[RetainedPart], RetainedPart]) -> None:
         """Free ended holds: replace each part by `keep_open(part)` if at least half its holds have ended.
 
-        Call this only between commands.
+        Call this only between commands. If many parts are due, some stay in `thinned` for the next call.
         """
+        holds_left = _SHRUNK_HOLDS_MAX
+        # The last part comes first, so that removing or joining a part changes no index that is still to be visited.
         for number in sorted(self.thinned, reverse=True):
+            if holds_left <= 0:
+                break
+            self.thinned.remove(number)
             if 2 * self._open_counts[number] > len(self._parts[number]):
                 continue
             self.shrinks += 1
+            holds_left -= len(self._parts[number])
             self._parts[number] = keep_open(self._parts[number])
             assert len(self._parts[number]) == self._open_counts[number]
-            if not self._open_counts[number]:
-                for column in (self._parts, self._open_counts, self.first_rows, self.first_slots):
-                    del column[number]
-        self.thinned.clear()
+            if self._open_counts[number]:
+                self._try_join(number)
+            else:
+                self._remove(number)
+            self._try_join(number - 1)

@@ -35,7 +35,8 @@ from raftpay.ledger.system_rows import (
     is_successor,
     next_successor_id,
 )
-from raftpay.ledger.tables.accounts import CLOSED, AccountHistories, Accounts
+from raftpay.ledger.tables.account_histories import AccountHistories
+from raftpay.ledger.tables.accounts import CLOSED, Accounts
 from raftpay.ledger.tables.holds import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable, deadline, status_after
 from raftpay.ledger.tables.row_store import RowStore
 from raftpay.ledger.tables.settings import SettingsTable
@@ -154,12 +155,10 @@ class LedgerTables:
     def open_account(self, event: Account, created_at: int) -> None:
         first_row = 0 if self.v4_start is None else len(self.transfers)
         self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
-        self.histories.open_account()
 
     def roll_back_accounts_to(self, count: int) -> None:
         while len(self.accounts) > count:
             self.accounts.roll_back()
-            self.histories.roll_back_account()
 
     def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
         """Record a refused id, so that it can never succeed later.
@@ -194,6 +193,8 @@ class LedgerTables:
         block = transfers.open
         row = block.first + len(block.ids)
         link, target_id, target_amount = NO_LINK, "", 0
+        accounts.save(debit)
+        accounts.save(credit)
         if flags & KINDS:
             if target is not None and not flags & PENDING:
                 target_id, target_amount = target.id, target.amount
@@ -328,8 +329,8 @@ class LedgerTables:
         ledger_row = transfers.ledger_row(row)
         flags, debit, credit = ledger_row.flags, ledger_row.debit, ledger_row.credit
         assert not flags & EXPIRY, "a sweep is not part of a chain"
-        self.histories.roll_back(credit)
-        self.histories.roll_back(debit)
+        self.histories.rows.roll_back(credit)
+        self.histories.rows.roll_back(debit)
         if flags & CLOSING:
             self._set_closed(flags, debit, credit, is_closed=False)
         pending, posted = balance_change(flags, ledger_row.amount, ledger_row.target_amount)

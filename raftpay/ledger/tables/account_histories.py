@@ -1,0 +1,204 @@
+"""The index of the rows in memory that touched each account.
+
+An account's *history* lists its row numbers, plus a checkpoint of its four balances after every CHECKPOINT_ROWS-th row.
+Other past balances are recomputed from a checkpoint, or from the current balances. That takes 18 bytes per transfer
+instead of 64. An account without rows in memory has no history.
+
+Rows below RowStore.base are read from disk, so their numbers are *dead* weight in a history. They are trimmed from an
+active account at its next checkpoint. The histories that have only dead rows are removed gradually, because there may
+be hundreds of thousands of them.
+"""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from typing import Final
+
+from raftpay import native
+from raftpay.ledger.row import EXPIRY, KINDS, NOTE, RowBlock, balance_change
+from raftpay.ledger.sealed_history import BalanceColumns, Balances
+from raftpay.ledger.tables.accounts import Accounts
+from raftpay.ledger.tables.row_store import RowStore
+
+CHECKPOINT_ROWS: Final = 32
+# `count & CHECKPOINT_MASK` equals `count % CHECKPOINT_ROWS` at half the cost, and is computed twice per transfer.
+CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
+
+
+class RowLists:
+    """Stores the histories of the accounts that have one. native/applying_histories.pxi has a compiled version.
+
+    The two versions may keep different dead rows. `base` is always RowStore.base.
+    """
+
+    def __init__(self, balances: BalanceColumns) -> None:
+        self._balances = balances
+        self._rows: dict[int, array[int]] = {}
+        # For each account, a flat array of its four balances after its 32nd, 64th, ... row.
+        self.checkpoints: dict[int, array[int]] = {}
+        # The accounts that the current pass of `trim` has yet to visit.
+        self._untrimmed: list[int] = []
+
+    def __len__(self) -> int:
+        """Return how many accounts have a history."""
+        return len(self._rows)
+
+    def __getitem__(self, account: int) -> "array[int]":
+        """Return the ascending numbers of the account's rows, of which the first may be dead.
+
+        The array must not be changed, and is valid only until the next command.
+        """
+        return self._rows.get(account) or array("q")
+
+    def add(self, account: int, row: int, base: int) -> None:
+        """Add a row to an account's history. The account's balances must already include the row."""
+        rows = self._rows.get(account)
+        if rows is None:
+            rows = self._rows[account] = array("q")
+        rows.append(row)
+        if not len(rows) & CHECKPOINT_MASK:
+            self._checkpoint(account, rows, base)
+
+    def _checkpoint(self, account: int, rows: "array[int]", base: int) -> None:
+        """Remove dead rows, and store the account's balances unless it has too few rows for a checkpoint afterwards."""
+        dead = bisect_left(rows, base)
+        if dead and len(rows) == CHECKPOINT_ROWS:
+            # The account has no checkpoint that must stay aligned with its rows, so remove all the dead rows.
+            del rows[:dead]
+            return
+        checkpoints = self.checkpoints.setdefault(account, array("q"))
+        checkpoints.extend(column[account] for column in self._balances)
+        del rows[: dead & ~CHECKPOINT_MASK], checkpoints[: dead // CHECKPOINT_ROWS * 4]
+
+    def roll_back(self, account: int) -> None:
+        """Remove the account's last row."""
+        rows = self._rows[account]
+        if not len(rows) & CHECKPOINT_MASK:
+            del self.checkpoints[account][-4:]
+            if not self.checkpoints[account]:
+                del self.checkpoints[account]
+        rows.pop()
+
+    @property
+    def untrimmed(self) -> int:
+        return len(self._untrimmed)
+
+    def begin_trimming(self) -> None:
+        self._untrimmed = list(self._rows)
+
+    def trim(self, count: int, base: int) -> None:
+        """Visit up to `count` more histories, and remove those that have only dead rows."""
+        for _ in range(min(count, len(self._untrimmed))):
+            account = self._untrimmed.pop()
+            if not (rows := self._rows[account]) or rows[-1] < base:
+                del self._rows[account]
+                self.checkpoints.pop(account, None)
+
+
+class AccountHistories:
+    """Indexes the rows in memory by account, and computes an account's balances after any of its rows."""
+
+    __slots__ = ("_accounts", "_transfers", "_trimmed_base", "rows")
+
+    def __init__(self, accounts: Accounts, transfers: RowStore) -> None:
+        self._accounts = accounts
+        self._transfers = transfers
+        self.rows = (native.applying.RowLists if native.IS_COMPILED else RowLists)(accounts.balance_columns())
+        # The value that RowStore.base had when the last pass of `trim` began.
+        self._trimmed_base = transfers.base
+
+    def add(self, row: int, *, debit: int, credit: int) -> None:
+        """Add a row to the histories of its two accounts. Their balances must already include the row."""
+        self.rows.add(debit, row, self._transfers.base)
+        self.rows.add(credit, row, self._transfers.base)
+
+    def replay(self, block: RowBlock) -> None:
+        """Apply a block of transfer rows to the accounts' balances and row lists, while a snapshot is loaded."""
+        debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
+        columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
+        for row, (debit, credit, flags, amount, reserved) in enumerate(zip(*columns, strict=True), block.first):
+            if flags == NOTE:
+                continue
+            self._accounts.save(debit)
+            self._accounts.save(credit)
+            if flags & KINDS:
+                pending, posted = balance_change(flags, amount, reserved)
+                debits_pending[debit] += pending
+                credits_pending[credit] += pending
+            else:
+                posted = amount
+            debits_posted[debit] += posted
+            credits_posted[credit] += posted
+            self.add(row, debit=debit, credit=credit)
+
+    def trim(self, count: int) -> None:
+        """Look at up to `count` more histories, and remove those whose rows are on disk. Call only between commands."""
+        rows, base = self.rows, self._transfers.base
+        if not rows.untrimmed and self._trimmed_base != base:
+            self._trimmed_base = base
+            rows.begin_trimming()
+        if rows.untrimmed:
+            rows.trim(count, base)
+
+    # Reading an account's history.
+
+    def first_live(self, account: int) -> int:
+        """Return the position, in the account's history, of the first row that is still read from memory."""
+        rows, base = self.rows[account], self._transfers.base
+        return bisect_left(rows, base) if rows and rows[0] < base else 0
+
+    def last_not_after(self, account: int, time: int) -> int | None:
+        """Return the position of the account's last row in memory at or before `time`, or None if there is none."""
+        positions, first = range(len(self.rows[account])), self.first_live(account)
+        end = bisect_right(positions, time, first, key=lambda position: self._sort_time(account, position))
+        return end - 1 if end > first else None
+
+    def _sort_time(self, account: int, position: int) -> int:
+        """Return a key for a binary search by time: the smallest timestamp of the account's rows from `position` on.
+
+        The key equals the row's own timestamp, unless a transfer was imported with a time before an existing expiry.
+        """
+        transfers, rows = self._transfers, self.rows[account]
+        block = transfers.block_of(rows[position])
+        timestamp = block.timestamps[rows[position] - block.first]
+        if transfers.is_out_of_order:
+            for block, offset in transfers.places(rows[behind] for behind in range(position, len(rows))):
+                timestamp = min(timestamp, block.timestamps[offset])
+                if block.flags[offset] != EXPIRY:
+                    break
+        return timestamp
+
+    def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
+        """Return the account's balances after the rows at `positions`, ascending indexes into its row list."""
+        rows, answers = self.rows[account], list[Balances]()
+        # `balances` are those after the first `done` rows.
+        balances, done = (0, 0, 0, 0), -CHECKPOINT_ROWS
+        for position in positions:
+            count, sign = position + 1, 1
+            # Go on from the previous answer, or go back from the next checkpoint if that is nearer.
+            known = min(count + -count % CHECKPOINT_ROWS, len(rows))
+            if known - count < count - done:
+                balances, done, sign = self._stored(account, known), known, -1
+            for block, offset in self._transfers.places(rows[min(done, count) : max(done, count)]):
+                balances = _moved(balances, account, block, offset, sign)
+            done = count
+            answers.append(balances)
+        return answers
+
+    def _stored(self, account: int, count: int) -> Balances:
+        """Return the balances after the account's first `count` rows, which are all its rows or end at a checkpoint."""
+        if count & CHECKPOINT_MASK:
+            dp, d, cp, c = self._accounts.balance_columns()
+            return dp[account], d[account], cp[account], c[account]
+        end = count // CHECKPOINT_ROWS * 4
+        debits_pending, debits_posted, credits_pending, credits_posted = self.rows.checkpoints[account][end - 4 : end]
+        return debits_pending, debits_posted, credits_pending, credits_posted
+
+
+def _moved(balances: Balances, account: int, block: RowBlock, offset: int, sign: int) -> Balances:
+    """Return the account's balances with the effect of a row added (`sign` is 1) or subtracted (-1)."""
+    debits_pending, debits_posted, credits_pending, credits_posted = balances
+    pending, posted = block.change(offset)
+    if block.debits[offset] == account:
+        return debits_pending + sign * pending, debits_posted + sign * posted, credits_pending, credits_posted
+    return debits_pending, debits_posted, credits_pending + sign * pending, credits_posted + sign * posted

@@ -1,0 +1,127 @@
+"""Views of the accounts' mutable values at one moment. Segment boundaries, snapshots and digests use them.
+
+Taking a view copies nothing. Instead, an account's values are saved before its first change after each view:
+
+1. Views are numbered. An account's *stamp* is the number of the newest view at the time of its last change or opening.
+2. Whoever changes an account whose stamp is older first appends its values to the newest `SavedValues`, and then
+   renews the stamp. The old stamp is saved too, so a view can tell which accounts changed since an earlier view.
+3. A reader first copies the current values, and then overwrites them with the oldest values that were saved after its
+   view. Every change that the copy includes was saved before, so any thread can read while commands are applied.
+4. A view refers to the `SavedValues` that was newest when it was taken, and each of those refers to the next. So saved
+   values are freed as soon as no view needs them, and a view that is kept keeps all later ones in memory.
+"""
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import count
+from typing import Final
+
+from raftpay import native
+from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns
+from raftpay.ledger.tables.account_columns import SparseColumn, zeros
+
+# These are indexes into the columns of a view: the four balances, the limits and the guards, and then the stamps.
+_BALANCES: Final = range(4)
+_VALUES: Final = range(6)
+_STAMPS: Final = 6
+
+
+class SavedValues:
+    """The values that accounts had before they changed, in the order of the changes."""
+
+    __slots__ = ("accounts", "columns", "following")
+
+    def __init__(self, columns: Sequence["array[int]"]) -> None:
+        # An entry's account number is appended after its values, so that another thread never sees half an entry.
+        self.accounts = array("i")
+        self.columns = tuple(array(column.typecode) for column in columns)
+        self.following: SavedValues | None = None
+
+
+class Selection:
+    """Some accounts in ascending order. native/applying_accounts.pxi has a compiled version of this class."""
+
+    def __init__(self, accounts: AccountNumbers) -> None:
+        self._places = accounts if isinstance(accounts, range) else dict(zip(accounts, count()))
+
+    def undo(self, found: list["array[int]"], accounts: "array[int]", saved: list["array[int]"], start: int) -> None:
+        """Overwrite the selected accounts' cells in `found` with their first saved values from entry `start` on."""
+        places = self._places
+        for entry in reversed(range(start, len(accounts))):
+            if (account := accounts[entry]) in places:
+                place = account - places.start if isinstance(places, range) else places[account]
+                for cells, old in zip(found, saved, strict=True):
+                    cells[place] = old[entry]
+
+
+class AccountsView:
+    """The mutable values that the accounts had when `Accounts.view` was called. Any thread may read them.
+
+    Each read also passes over all values that were saved since. So read tens of thousands of accounts at a time.
+    """
+
+    __slots__ = ("_columns", "_count", "_saved", "_start", "changed_metadata", "first_limits", "number")
+
+    def __init__(
+        self,
+        number: int,
+        count: int,
+        columns: Sequence["array[int]"],
+        saved: SavedValues,
+        sparse: tuple[SparseColumn[int], SparseColumn[str]],
+    ) -> None:
+        # The number rises with each view of the same table. It is not stored, and differs from node to node.
+        self.number = number
+        self._count = count
+        self._columns = columns
+        self._saved, self._start = saved, len(saved.accounts)
+        self.first_limits, self.changed_metadata = sparse
+
+    def __len__(self) -> int:
+        """Return how many accounts there were."""
+        return self._count
+
+    def values(self, accounts: AccountNumbers) -> list["array[int]"]:
+        """Return the accounts' values in the order of `Accounts.mutable_columns`. An account opened later has 0."""
+        return self._read(accounts, _VALUES)
+
+    def balances(self, accounts: AccountNumbers) -> BalanceColumns:
+        debits_pending, debits_posted, credits_pending, credits_posted = self._read(accounts, _BALANCES)
+        return debits_pending, debits_posted, credits_pending, credits_posted
+
+    def column(self, index: int, accounts: AccountNumbers) -> "array[int]":
+        """Return only that column of `values` which has this index."""
+        return self._read(accounts, (index,))[0]
+
+    def changed_since(self, number: int, first: int, last: int) -> "array[int]":
+        """Return the accounts in [first, last) that were opened or changed between the view `number` and this one.
+
+        The result may include an account whose change was rolled back, or left all its values as they were.
+        """
+        stamps = self.column(_STAMPS, range(first, min(last, self._count)))
+        if native.IS_COMPILED:
+            return native.applying.places_from(stamps, number, first)
+        return array("i", (account for account, stamp in enumerate(stamps, first) if stamp >= number))
+
+    def _read(self, accounts: AccountNumbers, indexes: Sequence[int]) -> list["array[int]"]:
+        known = accounts[: bisect_left(accounts, self._count)]
+        found = [_cells_of(self._columns[index], known) for index in indexes]
+        chain = [self._saved]
+        while (following := chain[-1].following) is not None:
+            chain.append(following)
+        selection = (native.applying.Selection if native.IS_COMPILED else Selection)(known)
+        for saved in reversed(chain):
+            start = self._start if saved is self._saved else 0
+            selection.undo(found, saved.accounts, [saved.columns[index] for index in indexes], start)
+        for cells in found:
+            cells.extend(zeros(cells.typecode, len(accounts) - len(known)))
+        return found
+
+
+def _cells_of(column: "array[int]", accounts: AccountNumbers) -> "array[int]":
+    if isinstance(accounts, range):
+        return column[accounts.start : accounts.stop]
+    if native.IS_COMPILED:
+        return native.applying.gathered(column, accounts)
+    return array(column.typecode, map(column.__getitem__, accounts))
