@@ -6,6 +6,7 @@ name. A piece begins with a hash of its stored bytes, so that a node can verify 
 """
 
 import hashlib
+import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -14,6 +15,8 @@ from raftpay.backup.stores.store import ObjectStore
 from raftpay.errors import CorruptionError
 
 PIECE_BYTES: Final = 8 << 20
+# Every piece of a stored file except the last has this suffix in its name.
+PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
 _COUNT_BYTES: Final = 4
 _HASH_BYTES: Final = 32
 _HEX: Final = 2 * _HASH_BYTES

@@ -6,8 +6,9 @@
 | log-CLUSTER-BOOTSTRAP_ID.2/ | committed entries, in signed and chained blocks (catalog.py) |
 | log-CLUSTER-BOOTSTRAP_ID.tail/ | the same entries in small blocks, while the backup is synchronous (catalog.py) |
 | snapshots-CLUSTER-BOOTSTRAP_ID/ | snapshots, by index |
+| tables-CLUSTER-BOOTSTRAP_ID/ | the table files of snapshots that later ones replace (table_objects.py) |
 | key/ | the public key for which everything here is encrypted |
-| history/ | the sealed files that snapshots refer to, shared by all clusters |
+| history/ | the sealed files and the permanent table files of snapshots, shared by all clusters |
 | end-CLUSTER-BOOTSTRAP_ID/ | the cluster's successor and its leases (takeover_records.py) |
 | trust-CLUSTER-BOOTSTRAP_ID/ | the CAs that the cluster trusts (takeover_records.py) |
 | verified-CLUSTER-BOOTSTRAP_ID/ | when the ledger was rebuilt as a test, and up to which entry |
@@ -55,11 +56,14 @@ from raftpay.backup.objects import BackupObjects
 from raftpay.backup.state_list import StateList
 from raftpay.backup.stores.store import ObjectStore, check_put_new
 from raftpay.backup.stores.threads import parallel_map
+from raftpay.backup.table_objects import TableObjects
 from raftpay.backup.takeover_records import successor_chain
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
 from raftpay.storage.journal import Entry
+from raftpay.storage.overlay import file_in_memory
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
-from raftpay.storage.snapshots import snapshot_name
+from raftpay.storage.snapshots import read_snapshot, snapshot_name
+from raftpay.storage.table_files import is_replaceable
 
 HISTORY: Final = "history"
 KEY: Final = "key/recipient"
@@ -93,6 +97,8 @@ class BackupRepository:
         self.store, self.objects, self.clock_ns = store, BackupObjects(store, keys or BackupKeys()), clock_ns
         # An error message for each damaged record that had to be skipped, keyed by object name.
         self.damage: dict[str, str] = {}
+        # The snapshot whose table files were read last, with their object names by digest.
+        self._used_tables: tuple[SnapshotObject | None, dict[str, str]] = None, {}
 
     def bind_key(self) -> None:
         """Record this writer's public key in the store. Raises ConfigError if the existing backups use another key.
@@ -119,8 +125,29 @@ class BackupRepository:
     # ---- files of the data directory
 
     def file(self, of: RestoreRecipe | BackupHistory, name: str, digest: str) -> Iterator[bytes]:
-        """Yield one file of a cluster's snapshot in parts. Raises CorruptionError if it is damaged or missing."""
-        return self.objects.file(object_name(of.cluster_id, of.bootstrap_id, name, digest))
+        """Yield one file of a cluster's snapshot in parts. Raises CorruptionError if it is damaged or missing.
+
+        Only a recipe can give a replaceable table file, because the object's name depends on the snapshot.
+        """
+        if not is_replaceable(name):
+            return self.objects.file(object_name(of.cluster_id, of.bootstrap_id, name, digest))
+        assert isinstance(of, RestoreRecipe)
+        assert of.snapshot is not None
+        return self.objects.file(self._table_object(of, of.snapshot, digest))
+
+    def _table_object(self, of: RestoreRecipe | BackupHistory, snapshot: SnapshotObject, digest: str) -> str:
+        known, used = self._used_tables
+        if known != snapshot or digest not in used:
+            used = self.tables(of.cluster_id, of.bootstrap_id).used_by(snapshot)
+            self._used_tables = snapshot, used
+        if digest not in used:
+            raise CorruptionError(
+                f"the list of table files for the snapshot of entry {snapshot.index:,} is missing from the backup"
+            )
+        return used[digest]
+
+    def tables(self, cluster_id: str, bootstrap_id: int) -> TableObjects:
+        return TableObjects(self.objects, cluster_id, bootstrap_id)
 
     def snapshot_sizes(self, cluster_id: str, bootstrap_id: int) -> dict[str, int]:
         """Return the size in bytes of each snapshot object that this cluster has stored, keyed by object name."""
@@ -134,6 +161,7 @@ class BackupRepository:
         """
         key, tail = (history.cluster_id, history.bootstrap_id), [block for block in history.blocks if block.is_in_tail]
         size_bytes = sum(self.snapshot_sizes(*key).values()) + sum(size for _, size in self._state_sizes(*key))
+        size_bytes += sum(self.tables(*key).sizes().values())
         size_bytes += sum(state_bytes(state) for state in history.states if state.version == 1)
         runs: list[LogBlock] = []
         for page in chain(self.log(*key).pages(), [tail]):
@@ -144,9 +172,17 @@ class BackupRepository:
 
     def read_all(self, history: BackupHistory) -> None:
         """Read every snapshot of the history's states, and every log block, to verify them. Raises CorruptionError."""
+        tables = set[str]()
         for snapshot in history.snapshots:
-            for _ in self.file(history, snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
+            name = snapshot_name(snapshot.index, snapshot.term)
+            parts = self.file(history, name, snapshot.digest)
+            beginning = file_in_memory(name, [next(parts)])
+            for _ in parts:
                 continue
+            files = read_snapshot(beginning, name, history.cluster_id)[0].files
+            digests = (file.digest.hex() for file in files if is_replaceable(file.name))
+            tables.update(self._table_object(history, snapshot, digest) for digest in digests)
+        parallel_map(lambda name: sum(map(len, self.objects.file(name))), sorted(tables))
         tail = [block for block in history.blocks if block.is_in_tail]
         for page in chain(self.log(history.cluster_id, history.bootstrap_id).pages(), [tail]):
             parallel_map(lambda block: len(self.read(block)), page)
@@ -422,7 +458,7 @@ def snapshot_index(name: str) -> int:
 
 
 def object_name(cluster_id: str, bootstrap_id: int, name: str, digest: str) -> str:
-    """Return the name of the backup object that stores a snapshot or a sealed file of the data directory."""
+    """Return the name of the backup object that stores a snapshot, or a file that is never replaced."""
     folder, _, rest = name.partition("/")
     if folder != SNAPSHOTS:
         return f"{HISTORY}/{digest}"

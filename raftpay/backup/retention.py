@@ -1,7 +1,8 @@
 """Removes the backup objects that are not needed to restore any point in time within the retention period.
 
 This is safe while a node is shipping, because nodes write only objects that are newer than the oldest snapshot kept. If
-a run is killed, the next run removes the rest. Sealed history is never removed, because every restore needs all of it.
+a run is killed, the next run removes the rest. Sealed history and permanent table files are never removed, because
+every restore needs all of them.
 """
 
 from bisect import bisect_left
@@ -113,3 +114,4 @@ def _before(backups: BackupRepository, history: BackupHistory, base: int) -> Ite
                 yield block.name, block.size_bytes
     sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)
     yield from ((name, size) for name, size in sizes.items() if snapshot_index(name) < base)
+    yield from backups.tables(history.cluster_id, history.bootstrap_id).obsolete(base).items()

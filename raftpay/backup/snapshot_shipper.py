@@ -17,12 +17,13 @@ from raftpay.backup.keys import BackupKeys
 from raftpay.backup.repository import SavedState, SnapshotObject
 from raftpay.backup.retention import expire, expire_tails
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
-from raftpay.backup.upload import incomplete_files, put_files, snapshot_files, stored_pieces
+from raftpay.backup.upload import incomplete_files, put_files, register_tables, snapshot_files, stored_pieces
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.storage.background import pause
 from raftpay.storage.snapshots import SnapshotInfo, StateFile
+from raftpay.storage.table_files import is_replaceable
 
 logger = logging.getLogger("raftpay.node")
 
@@ -30,6 +31,8 @@ logger = logging.getLogger("raftpay.node")
 # Replaying 32 MiB takes about five seconds. If the snapshot is larger, its size replaces the limit in bytes.
 _STATE_INTERVAL_S: Final = 600.0
 _STATE_LOG_BYTES: Final = 32 << 20
+# The digest reads all balances, so it waits at least for as much log as this share of the table files that have them.
+_TABLES_SHARE: Final = 1 / 4
 # The backup is checked for missing objects at this interval, plus one second for each thousand objects.
 _CHECK_INTERVAL_S: Final = 10.0
 # Each check of the backup downloads about this many bytes to detect damage, and continues where the last one stopped.
@@ -71,6 +74,8 @@ class SnapshotShipper:
         self._state: SavedState | None = None
         # The files of the last saved state's snapshot, keyed by object name.
         self._files: Mapping[str, StateFile] = {}
+        # The name of the record that lists that snapshot's table files, or "" if it needs none.
+        self._usage_record = ""
         self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
         # `_checked` is the last log entry that a check has looked for in the target. Entries up to `_skipped` may never
         # have been shipped, so the next snapshot must cover them.
@@ -151,7 +156,10 @@ class SnapshotShipper:
 
     def _is_state_due(self) -> bool:
         snapshot = self._replica.snapshots.newest
-        enough = max(_STATE_LOG_BYTES, 0 if snapshot is None else snapshot.size_bytes)
+        enough: float = _STATE_LOG_BYTES
+        if snapshot is not None and self._progress.log_bytes >= enough:
+            tables = sum(file.size_bytes for file in snapshot.header.files if is_replaceable(file.name))
+            enough = max(snapshot.size_bytes, tables * _TABLES_SHARE)
         return self._now_s() >= self._state_due_s or self._progress.log_bytes >= enough
 
     # ---- saved states
@@ -161,9 +169,10 @@ class SnapshotShipper:
         target, raft, snapshot = self._target, self._replica.raft, self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = self._state_due_s = 0
-        if self._state is None and not await self._worker.run(self._has_state):
-            self._note_broken()
-        files = await self._worker.run(partial(self._put_files, snapshot))
+        with self._replica.snapshots.holding(snapshot):
+            if self._state is None and not await self._worker.run(self._has_state):
+                self._note_broken()
+            usage_record, files = await self._worker.run(partial(self._put_files, snapshot))
         index, link = raft.applied_index, link_at(self._replica.journal, raft.applied_index)
         digest = await self._digest()
         while self._progress.next <= index:
@@ -185,7 +194,7 @@ class SnapshotShipper:
             lease_s=target.config.lease_s or 0.0,
         )
         await self._worker.run(lambda: target.open_to_write().add(state))
-        self._state, self._files = state, files
+        self._state, self._files, self._usage_record = state, files, usage_record
         if self._skipped <= start:
             self.broken_s, self._state_due_s = math.inf, self._now_s() + _STATE_INTERVAL_S
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
@@ -193,14 +202,16 @@ class SnapshotShipper:
     def _has_state(self) -> bool:
         return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, 1))
 
-    def _put_files(self, snapshot: SnapshotInfo | None) -> Mapping[str, StateFile]:
+    def _put_files(self, snapshot: SnapshotInfo | None) -> tuple[str, Mapping[str, StateFile]]:
         backups, disk = self._target.open_to_write(), self._replica.disk
         backups.bind_key()
         if snapshot is None:
-            return {}
-        files = snapshot_files(disk, self._target.cluster_id, self._replica.raft.bootstrap_id, snapshot)
+            return "", {}
+        cluster = self._target.cluster_id, self._replica.raft.bootstrap_id
+        usage_record, tables = register_tables(backups, *cluster, snapshot)
+        files = snapshot_files(disk, *cluster, snapshot, tables)
         put_files(disk, backups, files)
-        return files
+        return usage_record, files
 
     async def _digest(self) -> str:
         slices = self._replica.ledger.state_digest_in_slices()
@@ -222,27 +233,35 @@ class SnapshotShipper:
         if blocks is None:
             self._schedule_repair(missing[0] if missing else "a part of the log")
             return
-        sizes = {state.name: 0, **pieces, **{block.name: block.size_bytes for block in blocks}}
+        sizes = {
+            **dict.fromkeys(self._records(state), 0),
+            **pieces,
+            **{block.name: block.size_bytes for block in blocks},
+        }
         damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
         if not damaged:
             self.broken_s = math.inf if self._skipped <= state.start else self.broken_s
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE_NAMES
-        elif damaged == state.name or damaged in pieces:
+        elif damaged in self._records(state) or damaged in pieces:
             self._schedule_repair(damaged)
         else:
             # The damaged object is a log block. The next check ships its entries again.
             self._damaged.add(damaged)
             self._note_broken()
 
+    def _records(self, state: SavedState) -> list[str]:
+        return [state.name, self._usage_record] if self._usage_record else [state.name]
+
     def _schedule_repair(self, what: str) -> None:
         log_line(logger, logging.WARNING, "the backup has lost an object, shipping a snapshot", object=what)
         self.request()
 
     def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
-        """Return the size of each snapshot piece in the backup, and the names of missing files or a missing state."""
+        """Return the size of each snapshot piece in the backup, and the names of missing files and records."""
         backups = self._target.open()
         pieces = stored_pieces(backups, self._files) if self._files else {}
-        return pieces, incomplete_files(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])
+        records = [name for name in self._records(state) if not backups.store.has(name)]
+        return pieces, incomplete_files(self._files, pieces) + records
 
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """Download and verify the next few objects. Return the name of the first damaged one, or "".

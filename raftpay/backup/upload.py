@@ -5,7 +5,6 @@ is read as at a node's start. Only entries that the node has applied are include
 committed.
 """
 
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -16,8 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.backup.catalog import gaps, link_at, links_agree, list_paged, sort_blocks
-from raftpay.backup.objects import piece_count
+from raftpay.backup.objects import PIECE, piece_count
 from raftpay.backup.repository import HISTORY, BackupRepository, SavedState, SnapshotObject, object_name
+from raftpay.backup.table_objects import sizes_near
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, Rejected, StorageError
 from raftpay.storage.atomic_files import read_parts
 from raftpay.storage.directory import read_identity
@@ -25,12 +25,11 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists
+from raftpay.storage.table_files import is_replaceable
 
 BLOCK_BYTES_MAX: Final = 16 << 20
 # A backup is tried this many times, because the running node may change or remove a file while it is being read.
 _TRIES_MAX: Final = 5
-# Every piece of a stored file except the last has this suffix in its name.
-_PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,10 +115,27 @@ def fork_message(index: int) -> str:
     )
 
 
-def snapshot_files(disk: Disk, cluster_id: str, bootstrap_id: int, info: SnapshotInfo) -> dict[str, StateFile]:
-    """Return a snapshot's sealed files and then the snapshot file itself, keyed by their object names in a backup.
+def register_tables(
+    backups: BackupRepository, cluster_id: str, bootstrap_id: int, info: SnapshotInfo
+) -> tuple[str, dict[str, str]]:
+    """Record which replaceable table files a snapshot needs, before they are uploaded.
 
-    Raises DamagedFileError.
+    Returns the name of the record, or "" if there are no such files, and their object names by digest.
+    """
+    digests = [file.digest.hex() for file in info.header.files if is_replaceable(file.name)]
+    if not digests:
+        return "", {}
+    newest = max(backups.newest_states(cluster_id, bootstrap_id), key=lambda state: state.start, default=None)
+    snapshot = SnapshotObject(info.index, info.term, info.digest.hex())
+    return backups.tables(cluster_id, bootstrap_id).register(snapshot, digests, newest.snapshot if newest else None)
+
+
+def snapshot_files(
+    disk: Disk, cluster_id: str, bootstrap_id: int, info: SnapshotInfo, tables: Mapping[str, str]
+) -> dict[str, StateFile]:
+    """Return the files that a snapshot names and then the snapshot file itself, keyed by their object names.
+
+    `tables` comes from `register_tables`. Raises DamagedFileError.
     """
     files = []
     for file, is_here in expand_file_lists(disk, info.header.files):
@@ -129,7 +145,10 @@ def snapshot_files(disk: Disk, cluster_id: str, bootstrap_id: int, info: Snapsho
             )
         files.append(file)
     files.append(StateFile(info.name, info.size_bytes, info.digest))
-    return {object_name(cluster_id, bootstrap_id, file.name, file.digest.hex()): file for file in files}
+    return {
+        tables.get(file.digest.hex()) or object_name(cluster_id, bootstrap_id, file.name, file.digest.hex()): file
+        for file in files
+    }
 
 
 def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> dict[str, int]:
@@ -140,12 +159,13 @@ def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> 
     found = {f"{folder}/{name}": size for name, size in near}
     if sealed:
         found |= {f"{HISTORY}/{name}": size for name, size in list_paged(backups.store, HISTORY)}
-    return {name: size for name, size in found.items() if _PIECE.sub("", name) in files}
+    found |= sizes_near(backups.store, [name for name, file in files.items() if is_replaceable(file.name)])
+    return {name: size for name, size in found.items() if PIECE.sub("", name) in files}
 
 
 def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
     """Return the object names of the files for which `pieces` does not contain every piece."""
-    counts = Counter(_PIECE.sub("", name) for name in pieces)
+    counts = Counter(PIECE.sub("", name) for name in pieces)
     return [name for name, file in files.items() if name not in pieces or counts[name] < piece_count(file.size_bytes)]
 
 
@@ -161,6 +181,7 @@ def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFi
 def put_snapshot(
     disk: Disk, backups: BackupRepository, cluster_id: str, bootstrap_id: int, info: SnapshotInfo
 ) -> SnapshotObject:
-    """Upload a snapshot and its sealed files. Raises DamagedFileError and StorageError."""
-    put_files(disk, backups, snapshot_files(disk, cluster_id, bootstrap_id, info))
+    """Upload a snapshot and the files that it names. Raises DamagedFileError and StorageError."""
+    _, tables = register_tables(backups, cluster_id, bootstrap_id, info)
+    put_files(disk, backups, snapshot_files(disk, cluster_id, bootstrap_id, info, tables))
     return SnapshotObject(info.index, info.term, info.digest.hex())

@@ -17,6 +17,7 @@ from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import BOOTSTRAP_INDEX, Member, bootstrap_id, decode_members, encode_members
+from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
@@ -195,8 +196,8 @@ def _write_snapshot(state: RebuiltLedger, members: Mapping[str, Member]) -> Snap
     """Write the rebuilt ledger as the first snapshot of the new cluster."""
     cluster, index = cluster_hash(state.cluster_id), state.index
     snapshot, written = state.replica.machine.snapshot(), SnapshotResult()
-    header = SnapshotHeader(cluster, index, state.term, encode_members(members), list(snapshot.files))
-    run_steps(state.replica.snapshots.write(header, snapshot.chunks(), written))
+    header = SnapshotHeader(cluster, index, state.term, encode_members(members), [])
+    run_steps(write_snapshot(state.replica.snapshots, header, snapshot, written))
     snapshot.release()
     assert written.info is not None
     return SnapshotObject(index, state.term, written.info.digest.hex())

@@ -11,7 +11,7 @@ that lacks the snapshot's last entry. `align_journal` then does the reset at sta
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, DamagedFileError
 from raftpay.raft.configurations import (
     BOOTSTRAP_INDEX,
     Configurations,
@@ -182,6 +182,12 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
         return
     try:
         become = machine.load(snapshots.chunks(info))
+    except DamagedFileError as error:
+        # A damaged table file spoils the snapshot as its own damage would. The previous one may not need that file.
+        snapshots.tables.damaged.add(error.name)
+        snapshots.lose(info, str(error))
+        restore_state_machine(journal, snapshots, machine)
+        return
     except CorruptionError as error:
         # Name the missing history files in the error. Checking them earlier is wrong, as loading may not need them all.
         files = expand_file_lists(snapshots.disk, info.header.files)

@@ -271,10 +271,10 @@ class BootstrapNotice(Struct, frozen=True, array_like=True, tag=15):
     members: bytes
 
 
-# The names that a peer can request: a file of archived history, a snapshot, or a log entry by index and term.
+# The names that a peer can request: a history file, a table file, a snapshot, or a log entry by index and term.
 FileName = Annotated[
     str,
-    Meta(pattern=r"^(archive/[0-9A-Za-z][0-9A-Za-z._-]*|snapshots/[0-9]+-[0-9]+\.snap|entry/[0-9]+-[0-9]+)$"),
+    Meta(pattern=r"^((archive|tables)/[0-9A-Za-z][0-9A-Za-z._-]*|snapshots/[0-9]+-[0-9]+\.snap|entry/[0-9]+-[0-9]+)$"),
 ]
 
 

@@ -9,15 +9,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import structs
+
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.file_transfer import FileTransfers
 from raftpay.raft.messages import SnapshotOffer
 from raftpay.raft.snapshot_fetcher import Install, SnapshotFetcher
-from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts
+from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts, StateSnapshot
 from raftpay.raft.timing import now
+from raftpay.storage.background import Steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.journal_format import cluster_hash, without_advice
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, SnapshotStore
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, SnapshotStore, StateFile
 
 
 @dataclass(slots=True)
@@ -63,6 +66,14 @@ logger = logging.getLogger("raftpay.raft")
 EARLY_SHARE: Final = 2 / 3
 
 
+def write_snapshot(
+    store: SnapshotStore, header: SnapshotHeader, snapshot: StateSnapshot, written: SnapshotResult
+) -> Steps:
+    """Write a state's new table files, and then its snapshot. The state's files are filled into `header`."""
+    yield from snapshot.write_tables()
+    yield from store.write(structs.replace(header, files=list(snapshot.files)), snapshot.chunks(), written)
+
+
 class Snapshotter:
     """Takes snapshots when they are due, and replaces those that turn out to be corrupt.
 
@@ -93,6 +104,8 @@ class Snapshotter:
         # True if a snapshot is needed however short the log is. It is taken at `not_before_s` at the earliest.
         self.is_wanted = False
         self.not_before_s = float("-inf")
+        # Returns whether a snapshot would move much of the state into table files. It is then taken without delay.
+        self.is_worthwhile: Callable[[], bool] = lambda: False
 
     @property
     def index(self) -> int:
@@ -118,8 +131,11 @@ class Snapshotter:
     def tick(self, applied_index: int, now_s: float) -> None:
         """Start a snapshot if one is due. The log is compacted once that snapshot is verified."""
         self.compaction.tick(now_s)
+        if self.store.is_sweep_due and not self.is_writing:
+            self._sweep()
         has_shrunk, self._has_shrunk = self._has_shrunk, False
-        if applied_index == self._short_index and not self.is_wanted and not has_shrunk:
+        is_worthwhile = now_s >= self.not_before_s and self.is_worthwhile()
+        if applied_index == self._short_index and not (self.is_wanted or has_shrunk or is_worthwhile):
             return
         newest = self.store.newest
         index, size = (0, 0) if newest is None else (newest.index, newest.size_bytes)
@@ -127,7 +143,7 @@ class Snapshotter:
             return
         length = self.log_bytes
         limit = self.options.log_bytes_max * (EARLY_SHARE if has_shrunk else 1)
-        if length > max(limit, size // 2, self._retry_bytes) or self.is_due(now_s):
+        if length > max(limit, size // 2, self._retry_bytes) or self.is_due(now_s) or is_worthwhile:
             self._make(applied_index, length)
         else:
             self._short_index = applied_index
@@ -153,15 +169,17 @@ class Snapshotter:
         if members is None:
             return  # This node is joining, and does not know the configuration at this index yet.
         snapshot = self._machine.snapshot()
-        term = self.compaction.journal.term_at(index)
-        header = SnapshotHeader(self._cluster, index, term, members, list(snapshot.files))
+        header = SnapshotHeader(self._cluster, index, self.compaction.journal.term_at(index), members, [])
         written = SnapshotResult()
         self.is_writing = True
 
         def done(error: StorageError | None) -> None:
             self.is_writing = False
+            if error is None:
+                snapshot.note_stored()
             snapshot.release()
             if isinstance(error, DiskFullError):
+                self.store.is_sweep_due = True
                 self._retry_bytes = length + self.options.log_bytes_max // 10
                 self.not_before_s = now() + RETRY_S
                 logger.warning("no disk space for a snapshot, will retry error=%s", error)
@@ -173,8 +191,24 @@ class Snapshotter:
                 self.compaction.pinned = None  # Stop offering the older snapshot, which may be corrupt.
             self._retry_bytes, self.is_wanted = 0, False
             self._adopt(written.info)
+            # A table file may have been found damaged just after this snapshot chose to build on it.
+            damaged = self.store.tables.damaged - self.store.tables.in_use
+            for file in written.info.header.table_files:
+                if file.name in damaged:
+                    self.lose_table_file(file, CorruptionError(f"{file.name} is damaged"))
 
-        self._run(self.store.write(header, snapshot.chunks(), written), done)
+        self._run(write_snapshot(self.store, header, snapshot, written), done)
+
+    def _sweep(self) -> None:
+        """Remove obsolete table files. The background runs one job at a time, so no snapshot arrives meanwhile."""
+
+        def done(error: StorageError | None) -> None:
+            if error is not None and not isinstance(error, DiskFullError):
+                raise error
+
+        self.store.is_sweep_due = False
+        if self.store.tables.names():
+            self._run(self.store.sweep(), done)
 
     def _adopt(self, info: SnapshotInfo) -> None:
         pinned = self.compaction.pinned
@@ -187,6 +221,16 @@ class Snapshotter:
         """Return the snapshots in use: the newest, the previous one as a fallback, and the one offered to followers."""
         snapshots = (self.store.newest, self.store.previous, self.compaction.pinned)
         return [info for info in snapshots if info is not None]
+
+    def table_files(self) -> dict[str, StateFile]:
+        """Return the table files of the snapshots in use, by name."""
+        return {file.name: file for info in self._relied_on() for file in info.header.table_files}
+
+    def lose_table_file(self, file: StateFile, reason: StorageError) -> None:
+        """Stop using every snapshot that needs this damaged file. The next snapshot replaces it from memory."""
+        for info in self._relied_on():
+            if file in info.header.files and info in self._relied_on():
+                self.lose(info, reason)
 
     def doubt(self, name: str) -> None:
         """Verify a snapshot again, because a peer received a corrupt copy or a part of it was unreadable."""

@@ -21,6 +21,14 @@ class StateSnapshot(Protocol):
     @property
     def files(self) -> Sequence[StateFile]: ...
 
+    def write_tables(self) -> Steps:
+        """Write the table files that this state still lacks. This comes before `files` and `chunks` are used."""
+        ...
+
+    def note_stored(self) -> None:
+        """Declare that the snapshot is durable, so that later ones can build on its table files. Called on the loop."""
+        ...
+
     def chunks(self) -> Iterator[bytes]:
         """Yield the encoded state. This is called once, perhaps in another thread while new entries are applied."""
         ...
@@ -66,8 +74,8 @@ class StateMachine(EntryConsumer, Protocol):
 class SnapshotOptions:
     """Configures when snapshots are taken, how much log is kept, and how fast files are sent to peers."""
 
-    # A snapshot is taken when the log has grown by this much, and also by half the size of the last snapshot. The
-    # second condition keeps a large ledger from spending most of its disk writes on snapshots.
+    # A snapshot is taken when the log has grown by this much, and also by half the size of the last snapshot. Table
+    # files do not count, so the second condition matters only for a large state that is written whole each time.
     log_bytes_max: int = 24 << 20
     # Each entry adds this many extra bytes to the measured log size, because many small entries are slow to replay.
     entry_bytes: int = 0

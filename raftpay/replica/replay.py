@@ -16,7 +16,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from raftpay.errors import CorruptionError, EntryFailedError, RaftpayError
+from raftpay.errors import CorruptionError, EntryFailedError, RaftpayError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.chain import Manifest, segments_in
 from raftpay.history.columns import Ints, SegmentColumns, segment_of
@@ -28,9 +28,11 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import LIST_SUFFIX, SnapshotStore, expand_file_lists
+from raftpay.storage.table_files import check_table, is_table_file
 
 _READ_BYTES: Final = 4 << 20
 
@@ -136,6 +138,7 @@ def replay(
             opened.callback(replica.close)
             if is_thorough:
                 made.problems += _different_files(replica.archive, replica.snapshots)
+                made.problems += _damaged_tables(replica.snapshots)
             _apply_all(replica, made, last_index, common_index, released_index)
             made.ledger = replica.ledger
         except RaftpayError as error:
@@ -187,11 +190,21 @@ def _different_files(archive: Archive, snapshots: SnapshotStore) -> Iterator[str
         if info is None:
             continue
         listed = {file.name for file, _ in expand_file_lists(archive.disk, info.header.files)}
-        listed = {name for name in listed if not name.endswith(LIST_SUFFIX)}
+        listed = {name for name in listed if not name.endswith(LIST_SUFFIX) and not is_table_file(name)}
         count = len(segments_in(listed))
         sealed = {file.name for header in archive.sealed.headers[:count] for file in header.files}
         yield from (f"{info.name} lists {name}, which is not sealed here" for name in sorted(listed - sealed))
         yield from (f"{info.name} does not list {name}" for name in sorted(sealed - listed))
+
+
+def _damaged_tables(snapshots: SnapshotStore) -> Iterator[str]:
+    """Yield a sentence for each table file of a snapshot that is damaged or missing."""
+    kept = (info for info in (snapshots.newest, snapshots.previous) if info is not None)
+    for file in dict.fromkeys(file for info in kept for file in info.header.table_files):
+        try:
+            run_steps(check_table(file.name, file.size_bytes, snapshots.disk.open))
+        except StorageError as error:
+            yield str(error)
 
 
 def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:

@@ -7,6 +7,7 @@ corrupt is read a second time, because it may only have been truncated or compac
 | --- | --- |
 | a journal segment | rewriting the entries in place, from memory or else from a peer |
 | a snapshot | taking a new one of the state in memory |
+| a table file of a snapshot | fetching a peer's copy, or else taking a new snapshot if memory has its content |
 | a file of sealed history | fetching a peer's copy, and verifying its digest |
 | a file derived from history | rebuilding it |
 
@@ -18,6 +19,7 @@ uncommitted and is not in memory, no copy can be trusted, and the node stops.
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
@@ -40,6 +42,7 @@ from raftpay.storage.journal_format import REBUILD_ADVICE, RECORD_HEADER_BYTES, 
 from raftpay.storage.journal_scrub import ExpectedSegment, SegmentDamage, check_segment
 from raftpay.storage.segment import segment_name
 from raftpay.storage.snapshots import OpenFile, SnapshotInfo, StateFile
+from raftpay.storage.table_files import TABLES_FOLDER, check_table
 
 _SYNC_POLL_S: Final = 0.01
 
@@ -101,6 +104,7 @@ def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[Scrub
     snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
     yield from [JournalItem(parts, number) for number in parts.journal.segment_numbers]
     yield from snapshots
+    yield from [TableItem(parts, file) for file in parts.snapshots.table_files().values()]
     for number in segments:
         yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
         yield from [DerivedItem(parts, name) for name in archive.derived_of(number)]
@@ -244,6 +248,46 @@ class SnapshotItem:
         snapshots = self.parts.snapshots
         snapshots.lose(self.info, error)
         return PendingRepair("another one is being taken from the state in memory", lambda: not snapshots.is_wanted)
+
+
+@dataclass(frozen=True, slots=True)
+class TableItem:
+    """Scrubs one table file. Its name follows from its content, so any peer's file of that name can replace it."""
+
+    parts: ScrubParts
+    file: StateFile
+
+    @property
+    def name(self) -> str:
+        return self.file.name
+
+    def is_current(self) -> bool:
+        return self.name in self.parts.snapshots.table_files()
+
+    def read(self, open_file: OpenFile) -> Steps:
+        return check_table(self.name, self.file.size_bytes, open_file)
+
+    async def repair(self, error: StorageError) -> PendingRepair | None:
+        snapshots, copy, but = self.parts.snapshots, temporary_name(self.name), list[str]()
+        store = snapshots.store
+        store.tables.damaged.add(self.name)
+        with suppress(DiskFullError):
+            store.disk.make_folder(TABLES_FOLDER)
+        take = partial(write_chunk, store.disk, copy)
+        while (peer := await self.parts.fetch(self.name, self.file.size_bytes, take, but=but)) is not None:
+            problem = await self.parts.background.finish(store.receive_file(copy, self.file))
+            if problem is None:
+                return None
+            if not isinstance(problem, CorruptionError | DiskFullError):
+                raise problem
+            but.append(peer)
+        store.forget([copy])
+        if self.name in store.tables.in_use:
+            return PendingRepair("no peer has an intact copy")
+        if self.name not in store.tables.damaged:
+            return None  # A snapshot has written the file again, or made it obsolete, in the meantime.
+        snapshots.lose_table_file(self.file, error)
+        return PendingRepair("a new snapshot is being taken from the state in memory", lambda: not snapshots.is_wanted)
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,12 @@ class ReplicaSnapshot:
         self.files, self.release = files, ledger.release
         self.chunks: Callable[[], Iterator[bytes]] = lambda: chain(head, ledger.chunks())
 
+    def write_tables(self) -> Iterator[None]:
+        return iter(())
+
+    def note_stored(self) -> None:
+        pass
+
 
 def split_epoch(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
     """Split a snapshot's chunks into the epoch and the chunks of the ledger's snapshot."""

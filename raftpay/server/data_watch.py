@@ -5,6 +5,7 @@
 | the directory, the journal, the hard state | it stops (storage/directory_watch.py) |
 | a snapshot | it takes a new snapshot of the state in memory |
 | a sealed file | it fetches a peer's copy |
+| a table file | it fetches a peer's copy, or else takes a new snapshot if memory has the content |
 
 A node that lacks a snapshot or a sealed file cannot start, so stopping it could destroy the last copy of the ledger.
 It stays up instead, and as leader refuses writes for as long as it cannot replace the file.
@@ -22,10 +23,12 @@ from raftpay.storage.directory_watch import DirectoryWatch
 from raftpay.storage.disk import RealDisk, storage_error
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
 from raftpay.storage.snapshots import StateFile
+from raftpay.storage.table_files import is_table_file
 
 CHECK_INTERVAL_S: Final = 0.25
 # Each check covers only this many segments of archived history, so that its cost stays the same as history grows.
 _SEGMENTS_PER_CHECK: Final = 8
+_TABLE_FILES_PER_CHECK: Final = 24
 _RETRY_S: Final = 5.0
 
 
@@ -42,8 +45,8 @@ class DataWatch:
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._next_segment = 0
-        # `_lost` has the missing history files by name. `_unavailable` has those of them that no peer could supply.
+        self._next_segment = self._next_table_file = 0
+        # `_lost` has the missing history and table files by name. `_unavailable` has those that no peer could supply.
         self._lost: dict[str, StateFile] = {}
         self._unavailable: dict[str, StateFile] = {}
         self._fetching: asyncio.Task[None] | None = None
@@ -74,6 +77,7 @@ class DataWatch:
             self._files.check()
             if not self._replica.raft.failure.done():
                 self._check_snapshots()
+                self._check_table_files()
                 self._check_sealed()
         except StorageError as error:
             # Running out of file descriptors for a moment does not mean that any file is damaged.
@@ -106,6 +110,20 @@ class DataWatch:
                 self._has_lost_snapshot = True
         self._has_lost_snapshot = self._has_lost_snapshot and snapshots.has_gap
 
+    def _table_files(self) -> dict[str, StateFile]:
+        assert self._replica.raft.snapshots is not None
+        return self._replica.raft.snapshots.table_files()
+
+    def _check_table_files(self) -> None:
+        files = list(self._table_files().values())
+        first = self._next_table_file if self._next_table_file < len(files) else 0
+        self._next_table_file = first + _TABLE_FILES_PER_CHECK
+        for file in files[first : self._next_table_file]:
+            if self._is_here(file.name, file.size_bytes):
+                self._forget(file.name)
+            else:
+                self._lost[file.name] = file
+
     def _check_sealed(self) -> None:
         headers = self._replica.archive.sealed.headers
         first = self._next_segment if self._next_segment < len(headers) else 0
@@ -127,7 +145,10 @@ class DataWatch:
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
                     await self._replica.scrubber.check_now(name)
                 # Done if the file is back, or if the archive now lists a peer's copy instead, whose size can differ.
-                if not self._replica.archive.has(file) or self._is_here(name, file.size_bytes):
+                # A table file is also done with once the snapshots that needed it have been given up.
+                is_needed = name in self._table_files() if is_table_file(name) else self._replica.archive.has(file)
+                if not is_needed or self._is_here(name, file.size_bytes):
+                    self._has_lost_snapshot |= is_table_file(name) and not is_needed
                     self._forget(name)
                     continue
                 self._forget(name)  # Move the file to the end of the queue, by removing it and adding it again.

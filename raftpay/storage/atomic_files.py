@@ -30,7 +30,7 @@ def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     If this raises DiskFullError, the old file is still in place. After any other StorageError, the file may have either
     its old or its new content.
     """
-    yield from _write_temporary(disk, name, parts)
+    yield from write_temporary(disk, name, parts)
     put_in_place(disk, temporary_name(name), name)
     yield
 
@@ -43,7 +43,7 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
     piece_bytes = len(data) + 1
     while True:
         try:
-            run_steps(_write_temporary(disk, name, [data]))
+            run_steps(write_temporary(disk, name, [data]))
             break
         except DiskFullError:
             if not reserved_bytes(disk):
@@ -62,7 +62,8 @@ def put_in_place(disk: Disk, temporary: str, name: str) -> None:
         raise StorageError(f"{name} was replaced, but its folder could not be synced: {error}") from error
 
 
-def _write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
+def write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
+    """Write and fsync the file `temporary_name(name)`, for the caller to put in place."""
     temporary = temporary_name(name)
     if disk.exists(temporary):
         disk.remove(temporary)

@@ -8,7 +8,9 @@ disk is full, so that the node can start. It is only for files that can be rebui
 """
 
 import os
+import weakref
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -83,6 +85,10 @@ def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
     return OverlayFile(name, _Content(bytearray().join(parts)), None)
 
 
+# `keep_open` leaves half of the usual limit of 1,024 descriptors to the rest of the process.
+_KEPT_OPEN_MAX: Final = 512
+
+
 class OverlayDisk:
     """Reads a real folder, but keeps all changes in memory. Files that it has not changed are read live from disk."""
 
@@ -91,6 +97,16 @@ class OverlayDisk:
         self._real = RealDisk(root)
         # The content of each file that was opened or created, by name. None marks a removed file.
         self._contents: dict[str, _Content | None] = {}
+        self._kept_open: dict[str, RealFile] = {}
+
+    def keep_open(self, names: Iterable[str]) -> None:
+        """Keep these real files readable for as long as this disk exists, even if a running node removes them."""
+        for name in names:
+            if name not in self._kept_open and len(self._kept_open) < _KEPT_OPEN_MAX:
+                # Whoever needs a file that cannot be opened will get the same error.
+                with suppress(StorageError):
+                    self._kept_open[name] = self._open_real(name)
+                    weakref.finalize(self, self._kept_open[name].close)
 
     def open(self, name: str) -> OverlayFile:
         content = self._contents.setdefault(name, _Content())
@@ -110,8 +126,11 @@ class OverlayDisk:
     def exists(self, name: str) -> bool:
         if name in self._contents:
             content = self._contents[name]
-            return content is not None and (content.written is not None or self._real.exists(name))
-        return self._real.exists(name)
+            return content is not None and (content.written is not None or self._exists_real(name))
+        return self._exists_real(name)
+
+    def _exists_real(self, name: str) -> bool:
+        return name in self._kept_open or self._real.exists(name)
 
     def list(self, folder: str = "") -> list[str]:
         prefix = f"{folder}/" if folder else ""
@@ -164,6 +183,8 @@ class OverlayDisk:
 
     def _open_real(self, name: str) -> RealFile:
         try:
+            if name in self._kept_open:
+                return RealFile(os.dup(self._kept_open[name].fileno()), name)
             # Open the file read-only, because the folder may be a copy on read-only storage.
             return RealFile(os.open(self.root / name, os.O_RDONLY | os.O_CLOEXEC), name)
         except OSError as error:

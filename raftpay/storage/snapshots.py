@@ -1,8 +1,9 @@
 """Stores snapshot files. Each is written atomically, read back before it is used, and verified at every read.
 
 The state machine gives the bytes their meaning, and the `raft` package decides when to take a snapshot. A file has a
-header, data blocks with a crc each, and a final crc of all the data. The header lists the immutable history files that
-the state needs. To keep the header small, older history files are named in *list files*, and the header names those.
+header, data blocks with a crc each, and a final crc of all the data. The header lists the immutable files that the
+state needs: history files and table files (table_files.py). To keep the header small, older history files are named in
+*list files*, and the header names those.
 
 1. A snapshot is written under a temporary name, synced and renamed. Its folder is synced, and the file is read back.
    Only then does it become `newest`.
@@ -12,12 +13,14 @@ the state needs. To keep the header small, older history files are named in *lis
 4. After a failed fsync, the kernel may keep serving pages that it will never write, and report success the next time.
    So a fetched file whose fsync fails is removed. A partial file from an earlier process is rewritten before it is
    synced, because that process may have been unable to remove it.
+5. A table file stays while any snapshot on the disk names it, even one that is still being fetched.
 """
 
 import hashlib
 import struct
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Self
 
@@ -29,12 +32,21 @@ from raftpay.storage.atomic_files import put_in_place, read_whole, write_file
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.journal_format import REBUILD_ADVICE, check_cluster, cluster_hash
+from raftpay.storage.overlay import OverlayDisk
+from raftpay.storage.table_files import (
+    KIND_PATTERN,
+    TableFolder,
+    check_table,
+    is_replaceable,
+    is_table_file,
+    table_name,
+)
 
 LIST_SUFFIX: Final = ".list"
 
 
 class StateFile(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies an immutable history file that a snapshot needs, by its path and the SHA-256 of its content.
+    """Identifies an immutable file that a snapshot needs, by its path and the SHA-256 of its content.
 
     Decoding accepts only paths inside the folder `archive`, because the name may come from a peer.
     """
@@ -84,6 +96,8 @@ def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
 
 
 FORMAT_VERSION: Final = 2
+# Only a snapshot that names table files has this format, so that releases up to 0.4.0 can read all others.
+TABLES_FORMAT_VERSION: Final = 3
 FOLDER: Final = "snapshots"
 BLOCK_BYTES_MAX: Final = 1 << 20
 _PART_SUFFIX: Final = ".part"
@@ -105,8 +119,19 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     term: int
     # The encoded cluster configuration at that entry.
     members: bytes
-    # The immutable history files that the state needs. A `.list` file among them names further history files.
+    # The immutable files that the state needs. A `.list` file among them names further history files.
     files: list[StateFile]
+
+    @property
+    def table_files(self) -> list[StateFile]:
+        return [file for file in self.files if is_table_file(file.name)]
+
+
+class _HeaderWithTables(msgspec.Struct, frozen=True, array_like=True):
+    """A header as format 3 stores it. A table file has only its kind, size and digest, which give its name."""
+
+    header: SnapshotHeader
+    tables: list[tuple[Annotated[str, msgspec.Meta(pattern=f"^{KIND_PATTERN}$")], int, bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +182,16 @@ class SnapshotStore:
     # Partly fetched files whose fsync may have failed. Their data may be only in the page cache, so they are rewritten
     # before the next fsync.
     suspect_parts: set[str] = field(default_factory=set)
+    tables: TableFolder = field(init=False)
+    # True if some table files may have become obsolete since the last `sweep` began.
+    is_sweep_due: bool = True
+    # How many readers are holding each snapshot, by name.
+    _held: Counter[str] = field(default_factory=Counter)
+    # The table files that have been verified for the snapshot that is being fetched.
+    _verified_tables: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.tables = TableFolder(self.disk)
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: str) -> Self:
@@ -173,6 +208,7 @@ class SnapshotStore:
         store.suspect_parts = {name for name in names if name.endswith(_PART_SUFFIX)}
         # Sync the folder before relying on its files. A killed process may have renamed them and not synced it.
         disk.fsync_folder(FOLDER)
+        store.tables.recover()
         for name in sorted((name for name in names if name.endswith(".snap")), reverse=True):
             if store.previous is not None:
                 disk.remove(name)
@@ -182,6 +218,9 @@ class SnapshotStore:
             except CorruptionError as error:
                 store.damaged.append((name, str(error)))
                 continue
+            if isinstance(disk, OverlayDisk) and (tables := info.header.table_files):
+                # The node that owns this directory may replace these files sooner than this process can read them.
+                disk.keep_open([name, *(file.name for file in tables if is_replaceable(file.name))])
             if store.newest is None:
                 store.newest = info
             else:
@@ -197,10 +236,11 @@ class SnapshotStore:
         yield from self._verify(name, written)
 
     def lacking(self, part: str, files: list[StateFile]) -> Steps:
-        """Append to `files` the history files that the fetched snapshot `part` needs and that are not on this disk.
+        """Append to `files` the files that the fetched snapshot `part` needs and that are not on this disk.
 
         Each digest appears once. The files that a `.list` file names are reported only after that list has been
-        fetched. If `part` is not a valid snapshot, it is removed and CorruptionError is raised.
+        fetched. A damaged table file counts as missing. If `part` is not a valid snapshot, it is removed and
+        CorruptionError is raised.
         """
         file = self.disk.open(part)
         try:
@@ -212,10 +252,18 @@ class SnapshotStore:
             file.close()
         yield
         lacking = {file.digest: file for file, is_here in expand_file_lists(self.disk, header.files) if not is_here}
+        for table in header.table_files:
+            if table.digest not in lacking and table.name not in self._verified_tables:
+                try:
+                    yield from check_table(table.name, table.size_bytes, self.disk.open)
+                    self._verified_tables.add(table.name)
+                except CorruptionError:
+                    lacking[table.digest] = table
         files += lacking.values()
 
     def receive(self, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
         """Verify a fetched snapshot and rename it into place. If it is invalid, remove it and raise CorruptionError."""
+        self._verified_tables.clear()
         yield from self._sync_part(part)
         yield
         try:
@@ -233,7 +281,7 @@ class SnapshotStore:
         yield from self._verify(name, written)
 
     def receive_file(self, part: str, wanted: StateFile) -> Steps:
-        """Verify a fetched history file and rename it into place.
+        """Verify a fetched history file or table file, and rename it into place.
 
         If it is corrupt or unreadable, it is removed so that it is fetched again, and CorruptionError is raised.
         """
@@ -249,6 +297,9 @@ class SnapshotStore:
             file.close()
         self.disk.make_folder(wanted.name.rpartition("/")[0])
         put_in_place(self.disk, part, wanted.name)
+        if is_table_file(wanted.name):
+            self.tables.damaged.discard(wanted.name)
+            self._verified_tables.add(wanted.name)
 
     def _sync_part(self, part: str) -> Steps:
         """Make a fetched file durable. If the fsync fails, remove the file and raise StorageError."""
@@ -279,12 +330,46 @@ class SnapshotStore:
             self.newest = info  # A peer's snapshot at the same index has overwritten the file, so use its details.
         newest = self.newest.name
         kept = {newest, self.previous.name} if self.previous is not None else {newest}
-        self.damaged = []
+        self.damaged, self.is_sweep_due = [], True
         return [
             name
             for name in (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER))
-            if name.endswith(".snap") and name < newest and name not in kept
+            if name.endswith(".snap") and name < newest and name not in kept and not self._held[name]
         ]
+
+    @contextmanager
+    def holding(self, info: SnapshotInfo | None) -> Iterator[None]:
+        """Keep a snapshot and its files for a slow reader. If it is obsolete by then, the next snapshot removes it."""
+        names = Counter([] if info is None else [info.name])
+        self._held += names
+        try:
+            yield
+        finally:
+            self._held -= names
+
+    def sweep(self) -> Steps:
+        """Remove the table files that no snapshot names, and that the running state does not read.
+
+        This must not run while a snapshot is being written or received.
+        """
+        needed = {file.name for info in (self.newest, self.previous) if info for file in info.header.files}
+        for name in (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER)):
+            if name.endswith((".snap", _PART_SUFFIX)):
+                try:
+                    with closing(self.disk.open(name)) as file:
+                        needed.update(named.name for named in _read_header(file, name, self.cluster)[0].files)
+                except CorruptionError:
+                    continue  # This is a part of some other file, or a snapshot that cannot be used.
+                except StorageError:
+                    if self.disk.exists(name):
+                        return
+        yield
+        if obsolete := [name for name in self.tables.names() if name not in needed and name not in self.tables.in_use]:
+            # A power loss must not bring back a removed snapshot without its files.
+            self.disk.fsync_folder(FOLDER)
+        for name in obsolete:
+            self.tables.remove(name)
+            yield
 
     def check(self, info: SnapshotInfo, open_file: OpenFile | None = None) -> Steps:
         """Read a snapshot again to verify it. Raises CorruptionError if it has changed."""
@@ -380,8 +465,10 @@ def _is_file(file: DiskFile, known: StateFile) -> Generator[None, None, bool]:
 
 def _blocks(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the bytes of a snapshot file: the header, the data blocks and the end block."""
-    body = msgspec.msgpack.encode(header)
-    head = _HEAD.pack(_MAGIC, FORMAT_VERSION, len(body))
+    tables = [(file.name.rpartition(".")[2], file.size_bytes, file.digest) for file in header.table_files]
+    header = msgspec.structs.replace(header, files=[file for file in header.files if not is_table_file(file.name)])
+    body = msgspec.msgpack.encode(_HeaderWithTables(header, tables) if tables else header)
+    head = _HEAD.pack(_MAGIC, TABLES_FORMAT_VERSION if tables else FORMAT_VERSION, len(body))
     yield head + _CRC.pack(crc32c(body, crc32c(head))) + body
     total = 0
     for chunk in chunks:
@@ -403,17 +490,25 @@ def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeade
     body = file.pread(length, len(head))
     if crc32c(body, crc32c(head[: _HEAD.size])) != _CRC.unpack_from(head, _HEAD.size)[0]:
         raise _damaged(name, _HEAD.size, "the crc of the header is wrong")
-    if version != FORMAT_VERSION:
+    if version not in (FORMAT_VERSION, TABLES_FORMAT_VERSION):
         raise FormatVersionError(
-            f"{name}: format version {version} found, {FORMAT_VERSION} expected. "
+            f"{name}: format version {version} found, {FORMAT_VERSION} or {TABLES_FORMAT_VERSION} expected. "
             "Run the release that wrote it, or a newer one"
         )
     try:
-        header = msgspec.msgpack.decode(body, type=SnapshotHeader)
+        header = _decode_header(body, version)
     except msgspec.DecodeError as error:
         raise _damaged(name, len(head), f"the header cannot be read: {error}") from error
     check_cluster(name, header.cluster, cluster)
     return header, len(head) + length
+
+
+def _decode_header(body: bytes, version: int) -> SnapshotHeader:
+    if version == FORMAT_VERSION:
+        return msgspec.msgpack.decode(body, type=SnapshotHeader)
+    stored = msgspec.msgpack.decode(body, type=_HeaderWithTables)
+    tables = [StateFile(table_name(kind, digest), size, digest) for kind, size, digest in stored.tables]
+    return msgspec.structs.replace(stored.header, files=[*stored.header.files, *tables])
 
 
 def _read_block(file: DiskFile, name: str, offset: int) -> tuple[bytes, int, int]:

@@ -104,6 +104,12 @@ class ListImage:
     def __init__(self, applied: list[tuple[int, bytes]]) -> None:
         self._applied = list(applied)
 
+    def write_tables(self) -> Steps:
+        return iter(())
+
+    def note_stored(self) -> None:
+        """A list has no table files."""
+
     def chunks(self) -> Iterator[bytes]:
         for entry in self._applied:
             yield msgspec.msgpack.encode(entry)

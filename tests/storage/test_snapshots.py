@@ -189,10 +189,10 @@ def test_another_clusters_snapshot_is_refused() -> None:
 def test_a_format_of_another_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimDisk()
     with monkeypatch.context() as patch:
-        patch.setattr("raftpay.storage.snapshots.FORMAT_VERSION", 3)
+        patch.setattr("raftpay.storage.snapshots.FORMAT_VERSION", 4)
         make(reopened(disk), 9)
 
-    with pytest.raises(FormatVersionError, match="format version 3 found, 2 expected"):
+    with pytest.raises(FormatVersionError, match="format version 4 found, 2 or 3 expected"):
         reopened(disk)
 
 

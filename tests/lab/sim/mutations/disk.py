@@ -8,7 +8,7 @@ from crc32c import crc32c
 
 from raftpay.errors import CorruptionError
 from raftpay.lab.sim.disk import SimDisk, SimFile
-from raftpay.storage.atomic_files import _write_temporary, put_in_place
+from raftpay.storage.atomic_files import put_in_place, write_temporary
 from raftpay.storage.fsync import SyncJob
 from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile, _Body, _decode, draw_incarnation
 from raftpay.storage.journal import Journal
@@ -71,7 +71,7 @@ MUTANTS: Final = (
         "file-fsync",
         "D1, D3, D6",
         "term and vote, snapshots and history are renamed into place before their bytes are fsynced",
-        (Skipped(SimFile.fdatasync, within=_write_temporary),),
+        (Skipped(SimFile.fdatasync, within=write_temporary),),
     ),
     Mutant(
         "file-name-fsync",

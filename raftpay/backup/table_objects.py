@@ -1,0 +1,130 @@
+"""Names the backup objects of the table files that later snapshots replace, and finds the ones that can expire.
+
+Such an object is named `INDEX-SHA256` after the snapshot for which it was uploaded. A *usage record*, `INDEX-uses-...`,
+lists the objects that one snapshot needs. It is signed but not encrypted, so a node can expire objects although it
+cannot read snapshots.
+
+1. A snapshot's record is stored before its objects.
+2. A record names only objects of its own snapshot, and objects that the record of the newest saved snapshot names.
+3. Expiry removes an object only if it is older than the oldest snapshot kept, and no newer record names it.
+
+Expiry always keeps the newest saved snapshot. So by rule 2, no upload relies on an object that expiry is removing.
+"""
+
+import re
+from collections.abc import Collection, Iterable
+from itertools import takewhile
+from typing import Final
+
+import msgspec
+
+from raftpay.backup.catalog import PAGE_NAMES, SnapshotObject, list_paged
+from raftpay.backup.objects import PIECE, BackupObjects
+from raftpay.backup.stores.store import ObjectStore
+from raftpay.backup.stores.threads import parallel_map
+from raftpay.errors import CorruptionError
+
+_HASH: Final = "[0-9a-f]{64}"
+_OBJECT: Final = re.compile(rf"[0-9]{{20}}-(uses-{_HASH}-)?{_HASH}(\.{_HASH})?")
+_USES: Final = "-uses-"
+_decode_names: Final = msgspec.json.Decoder(list[str]).decode
+
+
+def sizes_near(store: ObjectStore, names: Iterable[str]) -> dict[str, int]:
+    """Return the size of each stored piece of these objects of one folder, and of some neighbours.
+
+    The listing skips what lies between the objects, so its cost does not grow with the age of the backup.
+    """
+    found, after = dict[str, int](), ""
+    for folder, _, name in sorted(name.rpartition("/") for name in names):
+        after = max(after, name[:-1])
+        while after < f"{name}/":
+            page = store.list(folder, after=after, limit=PAGE_NAMES)
+            found |= {f"{folder}/{one}": size for one, size in page.items()}
+            if len(page) < PAGE_NAMES:
+                return found
+            after = next(reversed(page))
+    return found
+
+
+class TableObjects:
+    """The replaceable table files in the backup of one bootstrapped cluster. Digests are in hex."""
+
+    def __init__(self, objects: BackupObjects, cluster_id: str, bootstrap_id: int) -> None:
+        self._objects, self._store, self._folder = objects, objects.store, f"tables-{cluster_id}-{bootstrap_id:x}"
+
+    def used_by(self, snapshot: SnapshotObject) -> dict[str, str]:
+        """Return the object name of each file of the snapshot, by digest. Raises CorruptionError for a bad record."""
+        found: dict[str, str] = {}
+        for record in self._records(snapshot):
+            for name in self._named_in(record):
+                # Two processes may have begun to upload the same snapshot, and only one of them may have finished.
+                known = found.setdefault(_digest_in(name), name)
+                if known != name and not self._store.has(known):
+                    found[_digest_in(name)] = name
+        return found
+
+    def register(
+        self, snapshot: SnapshotObject, digests: Collection[str], newest: SnapshotObject | None
+    ) -> tuple[str, dict[str, str]]:
+        """Store the usage record of a snapshot that is about to be uploaded. `newest` is the newest saved snapshot.
+
+        Returns the record's name, and the object name for each digest.
+        """
+        for record in self._records(snapshot):
+            if (names := self._try_named_in(record)) is not None:
+                return record, {_digest_in(name): name for name in names}
+            self._store.remove(record)
+        records = [] if newest is None else self._records(newest)
+        known = {_digest_in(name): name for record in records for name in self._try_named_in(record) or ()}
+        chosen = {digest: known.get(digest) or f"{self._folder}/{snapshot.index:020d}-{digest}" for digest in digests}
+        content = msgspec.json.encode(sorted(name.rpartition("/")[2] for name in chosen.values()))
+        return self._objects.put_record(f"{self._folder}/{_record_prefix(snapshot)}", content), chosen
+
+    def sizes(self) -> dict[str, int]:
+        """Return the size in bytes of every record, and of every piece of an object, by name."""
+        found = list_paged(self._store, self._folder)
+        return {f"{self._folder}/{name}": size for name, size in found if _OBJECT.fullmatch(name)}
+
+    def obsolete(self, base: int) -> dict[str, int]:
+        """Return the size in bytes of each piece and record that no snapshot from entry `base` on needs.
+
+        While a record that is kept is damaged, every object might be needed, so none is returned.
+        """
+        sizes = self.sizes()
+        kept = [name for name in sizes if _USES in name.rpartition("/")[2] and _index_in(name) >= base]
+        old = {name: size for name, size in sizes.items() if _index_in(name) < base}
+        needed = set[str]()
+        for first in range(0, len(kept) if old else 0, PAGE_NAMES):
+            for named in parallel_map(self._try_named_in, kept[first : first + PAGE_NAMES]):
+                if named is None:
+                    return {}
+                needed.update(named)
+        return {name: size for name, size in old.items() if PIECE.sub("", name) not in needed}
+
+    def _records(self, snapshot: SnapshotObject) -> list[str]:
+        prefix = _record_prefix(snapshot)
+        names = (name for name, _ in list_paged(self._store, self._folder, prefix, page=8))
+        own = takewhile(lambda name: name.startswith(prefix), names)
+        return [f"{self._folder}/{name}" for name in own if _OBJECT.fullmatch(name)]
+
+    def _named_in(self, record: str) -> list[str]:
+        return [f"{self._folder}/{name}" for name in _decode_names(self._objects.record(record))]
+
+    def _try_named_in(self, record: str) -> list[str] | None:
+        try:
+            return self._named_in(record)
+        except CorruptionError:
+            return None
+
+
+def _record_prefix(snapshot: SnapshotObject) -> str:
+    return f"{snapshot.index:020d}{_USES}{snapshot.digest}-"
+
+
+def _index_in(name: str) -> int:
+    return int(name.rpartition("/")[2].partition("-")[0])
+
+
+def _digest_in(name: str) -> str:
+    return name.rpartition("-")[2]

@@ -1,0 +1,99 @@
+"""Table files in a backup: each is uploaded once, and expires when no snapshot that is kept needs it."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.rebuild import fetch_state
+from raftpay.backup.repository import BackupRepository, SavedState, SnapshotObject
+from raftpay.backup.retention import expire, obsolete, remove
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.upload import put_snapshot
+from raftpay.errors import CorruptionError
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.storage.atomic_files import read_whole
+from raftpay.storage.snapshots import SnapshotStore
+from tests.storage.test_table_files import CLUSTER, snapshot, table
+
+DAY_NS = 86_400 * 10**9
+FOLDER = f"tables-{CLUSTER}-7"
+
+
+def ship(backups: BackupRepository, day: int, *contents: bytes) -> SnapshotObject:
+    """Save a snapshot of entry `day`, with one permanent table file and a replaceable one for each content."""
+    store = SnapshotStore.open(SimDisk(), CLUSTER)
+    files = [table(store, b"ids", "accounts"), *(table(store, content) for content in contents)]
+    saved = put_snapshot(store.disk, backups, CLUSTER, 7, snapshot(store, day, files))
+    backups.add(
+        SavedState(
+            cluster_id=CLUSTER, founding_id=7, node="n1", taken_ns=day * DAY_NS, index=day, digest="", snapshot=saved
+        )
+    )
+    return saved
+
+
+def restored(backups: BackupRepository, saved: SnapshotObject) -> list[bytes]:
+    """Return the first byte of each replaceable table file that a restore of the snapshot fetches."""
+    disk, backups = SimDisk(), BackupRepository(backups.store)
+    fetch_state(disk, CLUSTER, saved, partial(backups.file, backups.history(CLUSTER).reach(saved)))
+    return sorted(read_whole(disk, f"tables/{name}")[:1] for name in disk.list("tables") if name.endswith("balances"))
+
+
+def count_objects(backups: BackupRepository) -> int:
+    return sum("uses" not in name for name in backups.store.list(FOLDER))
+
+
+def test_files_are_uploaded_once_and_expire_with_the_last_snapshot_that_needs_them(tmp_path: Path) -> None:
+    backups = BackupRepository(FolderStore(tmp_path))
+    ship(backups, 2, b"a", b"b", b"c")
+    second = ship(backups, 3, b"a", b"b", b"d")
+    third = ship(backups, 9, b"a", b"e")
+    assert (count_objects(backups), len(backups.store.list("history"))) == (5, 1)
+
+    expire(backups, CLUSTER, keep_days=5, now_ns=9 * DAY_NS)
+    assert count_objects(backups) == 4
+    assert (restored(backups, second), restored(backups, third)) == ([b"a", b"b", b"d"], [b"a", b"e"])
+
+    expire(backups, CLUSTER, keep_days=0, now_ns=9 * DAY_NS)
+    assert len(backups.store.list(FOLDER)) == 3
+    assert restored(backups, third) == [b"a", b"e"]
+
+
+def test_an_upload_does_not_rely_on_an_object_that_a_running_expiry_is_about_to_remove(tmp_path: Path) -> None:
+    backups = BackupRepository(FolderStore(tmp_path))
+    ship(backups, 2, b"a")
+    ship(backups, 3, b"b")
+    doomed = dict(obsolete(backups, CLUSTER, keep_days=0, now_ns=9 * DAY_NS))
+
+    of_another_node = ship(backups, 4, b"a")
+    remove(backups, doomed)
+
+    assert sum(name.startswith(FOLDER) for name in doomed) == 2
+    assert restored(backups, of_another_node) == [b"a"]
+
+
+def test_a_damaged_record_is_reported_and_keeps_every_object(tmp_path: Path) -> None:
+    backups = BackupRepository(FolderStore(tmp_path))
+    ship(backups, 2, b"a", b"b")
+    ship(backups, 3, b"a")
+    max((tmp_path / FOLDER).iterdir()).write_bytes(b"rubbish")
+
+    with pytest.raises(CorruptionError, match="is damaged"):
+        backups.read_all(backups.history(CLUSTER))
+    expire(backups, CLUSTER, keep_days=0, now_ns=9 * DAY_NS)
+
+    assert count_objects(backups) == 2
+
+
+@pytest.mark.parametrize("place", [0, 1], ids=["object", "record"])
+def test_verifying_notices_what_only_an_old_snapshot_lacks(tmp_path: Path, place: int) -> None:
+    backups = BackupRepository(FolderStore(tmp_path))
+    ship(backups, 2, b"a")
+    ship(backups, 3, b"b")
+    backups.read_all(backups.history(CLUSTER))
+
+    sorted((tmp_path / FOLDER).iterdir())[place].unlink()
+
+    with pytest.raises(CorruptionError, match="missing from the backup"):
+        BackupRepository(backups.store).read_all(backups.history(CLUSTER))
