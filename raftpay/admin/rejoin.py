@@ -16,7 +16,7 @@ from typing import Final
 from raftpay.admin.probe import LONG_TIMEOUT_S, ask_all, call, is_listening, probe
 from raftpay.config import ClusterConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
-from raftpay.failover.restore import first_members
+from raftpay.failover.host_restore import first_members
 from raftpay.protocol import Operations, Rejoin
 from raftpay.protocol.recovery import RejoinState
 from raftpay.raft.configurations import bootstrap_id, encode_members

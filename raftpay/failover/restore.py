@@ -15,10 +15,10 @@ from raftpay.backup.rebuild import RebuiltLedger, copy_state, rebuild_ledger
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
+from raftpay.failover.host_restore import HostRestore, first_members
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import BOOTSTRAP_INDEX, Member, bootstrap_id, decode_members, encode_members
 from raftpay.raft.snapshots import write_snapshot
-from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
@@ -69,13 +69,14 @@ def restore(
     `on_damage` is passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the errors of
     `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
     """
-    state = rebuild_ledger(backups, recipe, scratch_folder(config), sizes, on_damage=on_damage)
+    state = rebuild_ledger(
+        backups, recipe, scratch_folder(next(iter(config.nodes.values())).data), sizes, on_damage=on_damage
+    )
     return restore_into(recipe.cluster_id, state, config, now_ns, is_copy=is_copy, point=point)
 
 
-def scratch_folder(config: ClusterConfig) -> Path:
-    """Return the folder in which to rebuild a ledger for this cluster. `restore_into` creates it."""
-    data = next(iter(config.nodes.values())).data
+def scratch_folder(data: Path) -> Path:
+    """Return the folder in which to rebuild a ledger for this data directory. `restore_into` creates it."""
     # If the data directory is a volume, the scratch folder goes inside it, because its parent may be small or
     # read-only.
     is_volume = data.is_dir() and (os.path.ismount(data) or not os.access(data.parent, os.W_OK))
@@ -91,8 +92,9 @@ def restore_into(
     is_copy: bool = False,
     point: str = "",
     is_recovered: bool = False,
+    host: HostRestore | None = None,
 ) -> RestoreSummary:
-    """Write a rebuilt ledger into the empty data directories of all nodes in the cluster file.
+    """Write a rebuilt ledger into the empty data directories of all nodes in the cluster file, or of `host` alone.
 
     `rebuilding` yields the ledger, and is entered only after the directories are known to be empty. `point` is the
     command-line option that chose an earlier point in time, or "". It is saved for `raftpay reconcile`. `is_recovered`
@@ -106,11 +108,11 @@ def restore_into(
         )
     with ExitStack() as opened:
         directories = {}
-        for node in config.nodes.values():
+        for node in config.nodes.values() if host is None else [host.node]:
             directories[node.name] = _open_empty(node)
             opened.callback(directories[node.name].close)
         state = opened.enter_context(rebuilding)
-        members = first_members(config)
+        members = first_members(config) if host is None else host.members(state.bootstrap_id, state.index)
         disks = {name: directory.disk for name, directory in directories.items()}
         fill_disks(disks, members, state, is_standby=config.standby is not None and not is_recovered, is_copy=is_copy)
         for name, directory in directories.items():
@@ -123,24 +125,6 @@ def restore_into(
         return summarize(state, now_ns)
 
 
-def first_members(config: ClusterConfig) -> dict[str, Member]:
-    """Return the first member list of a restored cluster: the nodes of the cluster file, each with a new disk id."""
-    return {
-        node.name: Member(
-            node.peer,
-            node.client,
-            is_voter=not node.spare,
-            is_spare=node.spare,
-            # Choosing a spare depends on zones. The member list stores them, because the cluster file of a node that
-            # rejoins later may not list this node.
-            zone=node.zone if config.spares else "",
-            incarnation=draw_incarnation(),
-            command_version=COMMAND_VERSION,
-        )
-        for node in config.nodes.values()
-    }
-
-
 def fill_disks(
     disks: Mapping[str, Disk],
     members: Mapping[str, Member],
@@ -148,11 +132,13 @@ def fill_disks(
     *,
     is_standby: bool,
     is_copy: bool = False,
+    draw: Callable[[str], int] = lambda _name: draw_incarnation(),
 ) -> None:
     """Write the ledger to the empty disks of all members, as the first snapshot of a cluster with a new bootstrap id.
 
     `is_copy` makes a test copy, which never writes backups, follows a primary or takes over, whatever its cluster file
-    says. Raises Rejected if the ledger has no log entries yet.
+    says. `draw` gives a directory id to each node that has none in `members`. Raises Rejected if the ledger has no log
+    entries yet.
     """
     if state.index <= BOOTSTRAP_INDEX:
         # Restoring only entry 1 is unsafe. A node with an empty disk starts at that index too, so it would never be
@@ -171,7 +157,7 @@ def fill_disks(
     )
     snapshot = _write_snapshot(state, members)
     for name, disk in disks.items():
-        _fill(disk, members[name], new_id, state, snapshot)
+        _fill(disk, members[name].incarnation or draw(name), new_id, state, snapshot)
         if machine.origin_synchronous_term and state.committed_end is None:
             save_synchronous_origin(disk)
 
@@ -203,8 +189,8 @@ def _write_snapshot(state: RebuiltLedger, members: Mapping[str, Member]) -> Snap
     return SnapshotObject(index, state.term, written.info.digest.hex())
 
 
-def _fill(disk: Disk, member: Member, new_id: int, state: RebuiltLedger, snapshot: SnapshotObject) -> None:
-    hard_state = HardStateFile.open(disk, state.cluster_id, draw=lambda: member.incarnation)
+def _fill(disk: Disk, incarnation: int, new_id: int, state: RebuiltLedger, snapshot: SnapshotObject) -> None:
+    hard_state = HardStateFile.open(disk, state.cluster_id, draw=lambda: incarnation)
     hard_state.save(snapshot.term, None)
     hard_state.join(new_id)
     copy_state(state.replica.disk, disk, state.cluster_id, snapshot)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError
+from raftpay.raft.configurations import voters
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog
 from raftpay.raft.membership import Membership
@@ -182,11 +183,14 @@ class Elections:
         self._restart_timer()
         # A node leads unasked only if it is the only member. Any other member could know of a newer ledger.
         if not self._membership.others and self._membership.is_majority(()):
-            self._unless_full(self._state.lead_alone)
-            if self._state.role == LEADER:
-                self._events.note("elected", f"is elected in term {self._state.term} as the only member")
+            self._lead_alone("member")
             return []
         return self._ask_for_pre_votes() if self._may_campaign() else []
+
+    def _lead_alone(self, what: str) -> None:
+        self._unless_full(self._state.lead_alone)
+        if self._state.role == LEADER:
+            self._events.note("elected", f"is elected in term {self._state.term} as the only {what}")
 
     def _may_campaign(self) -> bool:
         """Return whether this node may campaign. A voter may, and so may a learner that keeps refusing pre-votes.
@@ -201,7 +205,9 @@ class Elections:
         term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
         request = PreVote(term, journal.last_index, journal.last_term)
-        peers = [peer for peer in self._membership.other_voters if peer in self._state.reached]
+        # The only voter asks the learners. They would object if its disk were an old copy from before they got votes.
+        asked = self._membership.other_voters or self._membership.others
+        peers = [peer for peer in asked if peer in self._state.reached]
         asks = f"asks {', '.join(peers)} for pre-votes" if peers else "reaches no voter to ask for a pre-vote"
         self._events.note_once("pre_vote", f"{asks}: {self._reason}")
         return [(peer, request) for peer in peers]
@@ -209,6 +215,8 @@ class Elections:
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
         term, journal = self._state.term, self._log.journal
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (journal.last_term, journal.last_index)
+        # The only voter has every committed entry, even if a power cut has taken later ones that it had sent.
+        is_up_to_date |= len(voters(self._membership.members)) == 1 and not self._membership.counts_self
         self._refusals += not is_up_to_date
         granted = message.term > term and is_up_to_date and not self._has_leader()
         return PreVoteReply(message.term if granted else term, granted)
@@ -250,7 +258,9 @@ class Elections:
         """Become a candidate and return the vote requests. Do nothing if no majority of the voters is connected."""
         self._pre_vote, self._votes = None, set()
         requests: Outgoing = []
-        if self._state.hasQuorum and self._may_campaign():
+        if self._membership.is_majority(()):
+            self._lead_alone("voter")
+        elif self._state.hasQuorum and self._may_campaign():
             self._restart_timer()
             self._unless_full(lambda: requests.extend(self._state.campaign()))
         if requests:

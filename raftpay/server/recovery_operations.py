@@ -202,6 +202,8 @@ class EpochOperations:
 
     def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
         self._check_may_open()
+        if self._refuse_without_majority(call):
+            return
         if (inheriting := self._pending_takeover()) is None:
             self._open(call, False)
         else:
@@ -220,6 +222,19 @@ class EpochOperations:
             raise ProtocolError(_ENDED)
         if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
             raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
+
+    def _refuse_without_majority(self, call: Call) -> bool:
+        """Refuse the call and return True if the ledger is closed, and too few of the cluster's nodes have a vote yet.
+
+        A cluster whose hosts have restored for themselves begins with one voter (failover/host_restore.py). Opened
+        then, it would acknowledge payments that are on one disk.
+        """
+        members = {name: member for name, member in self._raft.members.items() if not member.is_spare}
+        absent = [name for name, member in members.items() if not member.is_voter]
+        if self._machine.epoch.is_open or 2 * len(absent) < len(members):
+            return False
+        call.refuse(UNAVAILABLE, f"too few nodes have joined this cluster: restore and start {', '.join(absent)}")
+        return True
 
     def _restore_time(self) -> int:
         """Return the time up to which this closed ledger is complete. Later payments may be missing."""
@@ -274,7 +289,7 @@ class EpochOperations:
             self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
         elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
-        else:
+        elif not self._refuse_without_majority(call):
             self._start_task(
                 call, self._following.take_over(accepts_loss=request.accepts_loss), partial(self._open, call)
             )
@@ -284,6 +299,8 @@ class EpochOperations:
             raise NotLeaderError(self._raft.leader)
         if self._promoting is None or self._following is None or self._following.info is None:
             raise ProtocolError("this cluster is no standby, or has taken over already")
+        if request.silence_s and self._refuse_without_majority(call):
+            return
         self._start_task(
             call, self._promoting.arm(request, call.caller.name), lambda _: call.answer(bool(request.silence_s))
         )

@@ -6,9 +6,11 @@ It also disarms a standby that could otherwise promote itself during a restore o
 import shlex
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -16,12 +18,13 @@ import msgspec
 from raftpay.admin.probe import ask_all, is_listening
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR
 from raftpay.backup.points import index_at, rebuild_before
-from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.backup.stores.store import open_store
 from raftpay.config import ClusterConfig, parse, render_local
 from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.failover.auto_promotion import ArmingRecord
+from raftpay.failover.host_restore import HostRestore, RestoreTicket
 from raftpay.failover.restore import RestoreSummary, restore_into, scratch_folder, summarize
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
@@ -62,6 +65,45 @@ _SIZES = WindowSizes()
 _DUE_SHOWN = 20
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RestoreArgs:
+    """Holds the options of `raftpay restore`. The constructor raises an error if they are invalid together."""
+
+    url: str
+    identity: Path | None
+    is_copy: bool
+    into: Path | None
+    to_index: int | None
+    to_time: str | None
+    before: str | None
+    founding: str | None
+    node: str | None
+    join: str | None
+    dry_run: bool
+
+    def __post_init__(self) -> None:
+        if sum(value is not None for value in (self.to_index, self.to_time, self.before)) > 1:
+            raise click.UsageError("--to-index, --to-time and --before exclude each other")
+        if self.into is not None and not self.is_copy:
+            raise click.UsageError("--into makes a test copy: add --copy")
+        if self.node is not None and (self.into is not None or self.dry_run):
+            raise click.UsageError("--node fills one directory of the cluster file: leave out --into and --dry-run")
+        if self.join is not None and self.node is None:
+            raise click.UsageError("--join restores one node: add --node")
+        if self.to_time is not None:
+            parse_time_ns(self.to_time)
+
+    @property
+    def point(self) -> str:
+        """Return the option that chooses a point in time with its value, or ""."""
+        given = {"--to-index": self.to_index, "--to-time": self.to_time, "--before": self.before}
+        return "".join(f"{option} {value}" for option, value in given.items() if value is not None)
+
+    @property
+    def ticket(self) -> RestoreTicket | None:
+        return None if self.join is None else RestoreTicket.parse(self.join)
+
+
 @click.command(cls=CliCommand)
 @source_option
 @identity_option
@@ -80,20 +122,11 @@ _DUE_SHOWN = 20
 @click.option(
     "--founding", metavar="HEX", help="The bootstrap id, as `backup list` shows it. [default: the active cluster's]"
 )
+@click.option("--node", metavar="NAME", help="Fill only this node's directory. The output has a ticket for --join.")
+@click.option("--join", metavar="TICKET", help="With --node, on each further host: restore what the first one did.")
 @click.option("--dry-run", is_flag=True, help="Rebuild the ledger and describe it, but write no data directory.")
 @pass_settings
-def restore(
-    settings: CliSettings,
-    url: str,
-    identity: Path | None,
-    is_copy: bool,
-    into: Path | None,
-    to_index: int | None,
-    to_time: str | None,
-    before: str | None,
-    founding: str | None,
-    dry_run: bool,
-) -> int:
+def restore(settings: CliSettings, /, **options: Any) -> int:  # The type is Any because `_RestoreArgs` has the types.
     """Fill the empty data directories of all nodes in the cluster file from a backup.
 
     Without --copy this is a recovery: once you open the restored cluster, it permanently replaces the original. For a
@@ -106,52 +139,103 @@ def restore(
     raftpay restore --from file:///mnt/backup/raftpay --copy --into test-copy
     raftpay restore --from file:///mnt/backup/raftpay --to-time 2026-01-31T12:00:00Z
     """
-    given = {"--to-index": to_index, "--to-time": to_time, "--before": before}
-    points = [f"{option} {value}" for option, value in given.items() if value is not None]
-    if len(points) > 1:
-        raise click.UsageError("--to-index, --to-time and --before exclude each other")
-    if into is not None and not is_copy:
-        raise click.UsageError("--into makes a test copy: add --copy")
-    time_ns, backups = None if to_time is None else parse_time_ns(to_time), open_backups(url, identity)
+    args = _RestoreArgs(**options)
+    backups, into = open_backups(args.url, args.identity), args.into
     text = "" if into is None else _local_file(settings, backups, into)
     config = settings.cluster() if into is None else parse(text, into.absolute() / CONFIG_NAME)
-    is_standby = config.standby is not None and not is_copy
-    if not dry_run:
-        _check_may_fill(config, would_pass_point=is_standby and bool(points))
-    history = _history(backups, config.cluster_id, founding)
-    if not points:
-        _check_reaches_end(history, url, is_standby=is_standby)
-    if not (dry_run or is_copy or is_standby):
-        _disarm(url, config, history, is_named=founding is not None)
-    scratch, now_ns = None if dry_run else scratch_folder(config), time.time_ns()
-    if time_ns is not None or before is not None:
-        say("Searching the backup for that point")
-    if before is not None:
-        rebuilding = rebuild_before(backups, history, before, scratch, _SIZES, on_damage=say)
-    else:
-        index = (to_index or history.end) if time_ns is None else index_at(backups, history, time_ns)
-        rebuilding = rebuild_ledger(backups, history.recipe(index), scratch, _SIZES, on_damage=say)
-    if dry_run:
+    host = None
+    if args.node is not None:
+        host = HostRestore(config, args.node, args.ticket, is_copy=args.is_copy, point=args.point)
+    history = _choose_history(args, backups, config)
+    rebuilding = _rebuilding(args, backups, history, config, host)
+    if args.dry_run:
         with rebuilding as state:
-            restored = summarize(state, now_ns)
+            restored = summarize(state, time.time_ns())
     else:
-        restored = restore_into(config.cluster_id, rebuilding, config, now_ns, is_copy=is_copy, point="".join(points))
+        restored = restore_into(
+            config.cluster_id, rebuilding, config, time.time_ns(), is_copy=args.is_copy, point=args.point, host=host
+        )
         if into is not None:
             save_durably(RealDisk(into), CONFIG_NAME, text.encode())
         settings.mark_done(f"The ledger is restored up to entry {restored.index:,}.")
-    facts = restored_facts(restored)
-    emit(msgspec.to_builtins(restored), is_json=settings.is_json, table=lambda: [key_value_table(facts)])
-    if into is None and not dry_run:
+    ticket = {} if host is None else {"ticket": str(host.ticket(history.bootstrap_id, restored.index))}
+    facts = [*restored_facts(restored), *ticket.items()]
+    emit(msgspec.to_builtins(restored) | ticket, is_json=settings.is_json, table=lambda: [key_value_table(facts)])
+    if host is not None:
+        say(_host_advice(host, ticket["ticket"]))
+    elif into is None and not args.dry_run:
         say(where_restored(config))
-    if is_copy and not dry_run:
-        say(_copy_advice(into))
-    elif is_standby and not dry_run:
-        say("Start the nodes: they follow what is backed up from now on. See `raftpay standby status`")
-    else:
-        say(advice(restored, is_restored=not dry_run, is_rewound=bool(points)))
-        if not dry_run:
-            say(_replacement_warning(history))
+    for line in _next_steps(args, config, history, restored):
+        say(line)
     return ExitCode.OK
+
+
+def _choose_history(args: _RestoreArgs, backups: BackupRepository, config: ClusterConfig) -> BackupHistory:
+    """Return the backup to restore, after checking that the restore is safe. For a recovery, disarm any standby."""
+    is_standby = config.standby is not None and not args.is_copy
+    if is_standby and args.point and not args.dry_run:
+        raise ConfigError(
+            f"{config.path} has a section [standby]: the nodes would follow the backup past the point that you want. "
+            "Remove the section, and run this again. Nothing was written"
+        )
+    if (ticket := args.ticket) is not None:
+        # The first host has made the other checks. Since then, the other new nodes may have started and taken over.
+        check_none_runs({node.name: node.client for node in config.nodes.values() if node.name == args.node})
+        return _history(backups, config.cluster_id, f"{ticket.origin_id:x}")
+    if not args.dry_run:
+        check_none_runs({node.name: node.client for node in config.nodes.values()})
+    history = _history(backups, config.cluster_id, args.founding)
+    if not args.point:
+        _check_reaches_end(history, args.url, is_standby=is_standby)
+    if not (args.dry_run or args.is_copy or is_standby):
+        _disarm(args.url, config, history, is_named=args.founding is not None)
+    return history
+
+
+def _rebuilding(
+    args: _RestoreArgs,
+    backups: BackupRepository,
+    history: BackupHistory,
+    config: ClusterConfig,
+    host: HostRestore | None,
+) -> AbstractContextManager[RebuiltLedger]:
+    """Return a context that yields the ledger at the point that the options name."""
+    node = next(iter(config.nodes.values())) if host is None else host.node
+    scratch, ticket = None if args.dry_run else scratch_folder(node.data), args.ticket
+    if ticket is not None:
+        index = ticket.index
+    elif args.before is not None:
+        say("Searching the backup for that transfer")
+        return rebuild_before(backups, history, args.before, scratch, _SIZES, on_damage=say)
+    elif args.to_time is not None:
+        index = index_at(backups, history, parse_time_ns(args.to_time))
+    else:
+        index = args.to_index or history.end
+    recipe = history.recipe(index)
+    if host is not None and ticket is None:
+        say(f"The other hosts can begin now, with --join {host.ticket(history.bootstrap_id, index)}")
+    return rebuild_ledger(backups, recipe, scratch, _SIZES, on_damage=say)
+
+
+def _host_advice(host: HostRestore, ticket: str) -> str:
+    others = f" On each other host, run the same command with its own --node, and --join {ticket}"
+    return f"Restored into {host.node.data}.{others * (host.joined is None)}"
+
+
+def _next_steps(
+    args: _RestoreArgs, config: ClusterConfig, history: BackupHistory, restored: RestoreSummary
+) -> Iterator[str]:
+    if args.dry_run:
+        yield advice(restored, is_restored=False, is_rewound=bool(args.point))
+    elif args.is_copy:
+        yield _copy_advice(args.into)
+    elif config.standby is not None:
+        yield "Start the nodes: they follow what is backed up from now on. See `raftpay standby status`"
+    elif args.join is not None:
+        yield "Start this node. It gets its vote from the others."
+    else:
+        yield advice(restored, is_restored=True, is_rewound=bool(args.point))
+        yield _replacement_warning(history)
 
 
 def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named: bool) -> None:
@@ -162,15 +246,6 @@ def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named
     if config.backup is not None and config.backup.target != url:
         with suppress(ConfigError):
             disarm(config.backup.target, override="")
-
-
-def _check_may_fill(config: ClusterConfig, *, would_pass_point: bool) -> None:
-    if would_pass_point:
-        raise ConfigError(
-            f"{config.path} has a section [standby]: the nodes would follow the backup past the point that you want. "
-            "Remove the section, and run this again. Nothing was written"
-        )
-    check_none_runs({node.name: node.client for node in config.nodes.values()})
 
 
 def check_none_runs(addresses: Mapping[str, str]) -> None:

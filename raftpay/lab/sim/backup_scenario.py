@@ -127,6 +127,8 @@ class BackupScenario:
     # If set, a pause fault freezes the node's whole machine in this way. A primary that keeps running during a disaster
     # is frozen in the same way.
     suspend: SuspendKind | None = None
+    # Whether each host of the successor restores for itself, so that the cluster begins with one voter.
+    is_by_host: bool = False
 
     @property
     def has_standby(self) -> bool:
@@ -164,6 +166,7 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
         is_armed=rng.random() < 0.6 and ending is ScenarioEnding.PROMOTION and lease_s is not None,
         quiet_period=rng.choice([None, None, QuietPeriod.FULL, QuietPeriod.OUTAGE, QuietPeriod.PAUSE]),
         suspend=rng.choice([None, None, None, *SuspendKind]),
+        is_by_host=rng.random() < 0.4,
     )
 
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.errors import DiskFullError, MembershipError
+from raftpay.failover.host_restore import with_one_voter
 from raftpay.failover.restore import fill_disks
 from raftpay.lab.sim.backup_scenario import BackupSite, SuspendKind
 from raftpay.lab.sim.client_history import ClientHistory
@@ -201,6 +202,7 @@ def restored_cluster(
     rng: random.Random,
     *,
     is_copy: bool = False,
+    is_by_host: bool = False,
 ) -> SimCluster:
     """Build an unstarted cluster from a restored ledger. Raises Rejected if the backup holds too little so far."""
     trace = first.invariants.trace
@@ -222,8 +224,11 @@ def restored_cluster(
         name: Member(peer_address(name), client_address(name), True, rng.getrandbits(62) + 1, NEXT_COMMAND_VERSION)
         for name in names
     }
-    disks = {member.name: member.disk for member in cluster.members}
-    fill_disks(disks, members, state, is_standby=site.standby is not None, is_copy=is_copy)
+    disks, drawn = {member.name: member.disk for member in cluster.members}, members
+    if is_by_host:
+        members = with_one_voter(members, names[0], members[names[0]].incarnation)
+    is_standby = site.standby is not None
+    fill_disks(disks, members, state, is_standby=is_standby, is_copy=is_copy, draw=lambda name: drawn[name].incarnation)
     for member in cluster.members:
         member.release = NEXT_COMMAND_VERSION
     return cluster

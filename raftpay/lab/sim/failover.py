@@ -195,7 +195,9 @@ class SimStandby:
         )
         if self.is_restored:
             site = BackupSite(route, self._backup.config, knock=self._knock, on_open=self._opening)
-        cluster = restored_cluster(self._first.world, state, self.names, site, self._rng)
+        cluster = restored_cluster(
+            self._first.world, state, self.names, site, self._rng, is_by_host=self._scenario.is_by_host
+        )
         for member in cluster.members if self._has_drift else ():
             member.clock_drift = DRIFT
         self._begun = state.index, state.replica.machine.epoch

@@ -393,6 +393,8 @@ class RaftInvariants:
         """Check that a new leader won a majority, is alone in its term, and has all commits (Raft paper 5.2, 5.4)."""
         self.counts.elections += 1
         voters = {name: member for name, member in process.raft.members.items() if member.is_voter}
+        if process.hard_state.voted_for == process.name:  # The only voter sends no message that would show its vote.
+            self._vote(process, term, process.name)
         votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voters.items()}
         if list(votes.values()).count(process.name) <= len(voters) // 2:
             raise self.trace.violated("election by a majority", f"{process.name} leads in term {term} by {votes}")

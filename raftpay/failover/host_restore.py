@@ -1,0 +1,124 @@
+"""Lets each host of a new cluster restore its own node, so that nobody has to copy data directories between hosts.
+
+The first host chooses the log entry, and prints a *ticket*. The other hosts restore the same entry with that ticket.
+
+1. All hosts must arrive at one bootstrap id, which is a hash of the first member list. In that list only the first node
+   has a directory id, and only it votes. The others draw their own ids, and the leader makes them voters as it does
+   with any new node. So a host that is wiped and restored again is a new node, and never votes twice in a term.
+2. The first node's directory id is a hash of a random number and of what is restored. So the bootstrap id differs if a
+   host restores another entry, or with other options or members, and such nodes refuse each other. The ticket ends
+   with the bootstrap id, so that the command notices this before it writes anything.
+3. Nobody can restore the first node with a ticket, because it would get the same directory id again.
+
+The ledger cannot be opened before a majority of the nodes vote (server/recovery_operations.py).
+"""
+
+import hashlib
+import re
+import secrets
+from dataclasses import dataclass
+from typing import Final, Self
+
+from msgspec.structs import replace
+
+from raftpay.config import ClusterConfig
+from raftpay.errors import ConfigError
+from raftpay.raft.configurations import Member, Members, bootstrap_id, encode_members
+from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.storage.hard_state import draw_incarnation
+
+_TICKET: Final = re.compile("([0-9a-f]{1,16})-([0-9]{1,20})-([0-9])-([0-9a-f]{1,16})-([0-9a-f]{1,16})")
+_NONCE_BITS: Final = 48
+_INCARNATION_BYTES: Final = 7
+
+
+def first_members(config: ClusterConfig) -> dict[str, Member]:
+    """Return the first member list of a restored cluster: the nodes of the cluster file, each with a new disk id."""
+    return {
+        node.name: Member(
+            node.peer,
+            node.client,
+            is_voter=not node.spare,
+            is_spare=node.spare,
+            # Choosing a spare depends on zones. The member list stores them, because the cluster file of a node that
+            # rejoins later may not list this node.
+            zone=node.zone if config.spares else "",
+            incarnation=draw_incarnation(),
+            command_version=COMMAND_VERSION,
+        )
+        for node in config.nodes.values()
+    }
+
+
+def with_one_voter(members: Members, voter: str, incarnation: int) -> dict[str, Member]:
+    """Return the member list in which only `voter` has a vote and a directory id."""
+    return {
+        name: replace(member, is_voter=name == voter, incarnation=incarnation if name == voter else 0)
+        for name, member in members.items()
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreTicket:
+    """Tells the other hosts what the first host has restored. It is no secret."""
+
+    # The ledger is that of the cluster with this bootstrap id, after this log entry.
+    origin_id: int
+    index: int
+    # The first node's place among the sorted names of the nodes.
+    place: int
+    nonce: int
+    # The bootstrap id of the new cluster.
+    new_id: int
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Read a ticket as `str` writes it. Raises ConfigError."""
+        if (found := _TICKET.fullmatch(text.strip())) is None:
+            raise ConfigError(
+                f"--join: found {text!r}, expected the ticket that `raftpay restore --node` printed on the first host"
+            )
+        return cls(int(found[1], 16), int(found[2]), int(found[3]), int(found[4], 16), int(found[5], 16))
+
+    def __str__(self) -> str:
+        return f"{self.origin_id:x}-{self.index}-{self.place}-{self.nonce:x}-{self.new_id:x}"
+
+
+class HostRestore:
+    """Describes the restore of the one node `name`. `joined` is the first host's ticket, or None on the first host.
+
+    `is_copy` and `point` are as for `restore_into`. The constructor raises ConfigError if this host must not restore.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, name: str, joined: RestoreTicket | None, *, is_copy: bool, point: str
+    ) -> None:
+        self.node, self.joined, self._config = config.node(name), joined, config
+        self._options = f"{config.cluster_id} {is_copy} {config.standby is not None and not is_copy} {point}"
+        own = sorted(config.nodes).index(name)
+        self._place = own if joined is None else joined.place
+        self._nonce = secrets.randbits(_NONCE_BITS) if joined is None else joined.nonce
+        if joined is None and self.node.spare:
+            raise ConfigError(f"{name} is a spare: restore a voter first, and then {name} with --join")
+        if joined is not None and self.ticket(joined.origin_id, joined.index) != joined:
+            raise ConfigError(
+                "this host would not restore the same cluster as the first one. Nothing was written. Check the ticket, "
+                "and give all hosts the same release, the same nodes and [standby] in the cluster file, and the same "
+                "options --copy, --to-index, --to-time and --before"
+            )
+        if joined is not None and joined.place == own:
+            raise ConfigError(
+                f"this ticket comes from the restore of {name}, which cannot be repeated: it would forget its votes. "
+                f"If the other nodes have a leader, start {name} with an empty directory. If they never had one, "
+                "empty all directories and begin again without --join"
+            )
+
+    def members(self, origin_id: int, index: int) -> dict[str, Member]:
+        """Return the first member list for the ledger of this cluster after this log entry."""
+        digest = hashlib.sha256(f"{self._nonce} {origin_id} {index} {self._options}".encode()).digest()
+        first = "".join(sorted(self._config.nodes)[self._place : self._place + 1])
+        return with_one_voter(first_members(self._config), first, int.from_bytes(digest[:_INCARNATION_BYTES]) + 1)
+
+    def ticket(self, origin_id: int, index: int) -> RestoreTicket:
+        new_id = bootstrap_id(encode_members(self.members(origin_id, index)))
+        return RestoreTicket(origin_id, index, self._place, self._nonce, new_id)

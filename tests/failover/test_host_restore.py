@@ -1,0 +1,153 @@
+"""Hosts that restore for themselves form one cluster, but only if they restore the same, and none can vote twice."""
+
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.config import load, render_local
+from raftpay.failover.quorum_loss import make_plan
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.local.ports import free_pairs
+from raftpay.raft.configurations import Member, decode_members, encode_members, voters
+from raftpay.raft.log import RaftLog
+from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.storage.overlay import OverlayDisk
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.root import root
+from tests.raft.engine_group import Lab, simulated_clock
+from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, node
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> str:
+    old, target = node(tmp_path_factory.mktemp("old") / "n1", sizes=WindowSizes()), tmp_path_factory.mktemp("backup")
+    state = AppliedState(7, LAST, make_plan([old], WindowSizes()).digest)
+    take_backup(old, BackupRepository(FolderStore(target)), lambda: state)
+    return target.as_uri()
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "cluster.toml").write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+    return tmp_path / "cluster.toml"
+
+
+def restore(file: Path, url: str, *options: str) -> Result:
+    return CliRunner().invoke(root, ["restore", "--config", str(file), "--from", url, "--json", *options])
+
+
+def ticket_of(done: Result) -> str:
+    assert done.exit_code == ExitCode.OK, done.output
+    return json.loads(done.stdout)["ticket"]
+
+
+def on_disk(file: Path, name: str) -> tuple[int, int, bytes, int]:
+    """Return the bootstrap id, the index and the members of the restored snapshot, and the directory's id."""
+    with closing(Replica.open(OverlayDisk(load(file).node(name).data), ReplicaOptions(OPTIONS))) as replica:
+        header, hard_state = replica.snapshots.newest.header, replica.hard_state
+        return hard_state.bootstrap_id, header.index, header.members, hard_state.incarnation
+
+
+def test_all_hosts_get_one_cluster_and_a_host_that_is_restored_again_is_a_new_node(file: Path, url: str) -> None:
+    ticket = ticket_of(restore(file, url, "--node", "n2", "--before", "t40-0"))
+    assert not load(file).node("n1").data.exists()
+    joining = "--before", "t40-0", "--join", ticket
+    assert [ticket_of(restore(file, url, "--node", name, *joining)) for name in ("n1", "n3")] == [ticket] * 2
+    found = {name: on_disk(file, name) for name in ("n1", "n2", "n3")}
+    shutil.rmtree(load(file).node("n3").data)
+    ticket_of(restore(file, url, "--node", "n3", *joining))
+
+    ((_, index, encoded),) = {one[:3] for one in (*found.values(), on_disk(file, "n3"))}
+    members = decode_members(encoded)
+    assert (index, voters(members)) == (42, ["n2"])
+    assert [member.incarnation for member in members.values()] == [0, found["n2"][3], 0]
+    assert on_disk(file, "n3")[3] != found["n3"][3]
+
+
+def test_a_second_restore_without_the_ticket_is_another_cluster(file: Path, url: str) -> None:
+    ticket_of(restore(file, url, "--node", "n1"))
+    first = on_disk(file, "n1")
+    shutil.rmtree(load(file).node("n1").data)
+
+    ticket_of(restore(file, url, "--node", "n1"))
+
+    assert on_disk(file, "n1")[0] != first[0]
+
+
+def test_a_host_that_would_restore_something_else_writes_nothing(file: Path, url: str, tmp_path: Path) -> None:
+    ticket = ticket_of(restore(file, url, "--node", "n1"))
+    shutil.rmtree(load(file).node("n1").data)
+    moved = tmp_path / "moved.toml"
+    moved.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+    attempts = [
+        (file, ["n2", "--join", ticket, "--copy"], "would not restore the same"),
+        (file, ["n2", "--join", ticket, "--to-index", "40"], "would not restore the same"),
+        (file, ["n2", "--join", ticket.replace(f"-{LAST}-", "-40-")], "would not restore the same"),
+        (moved, ["n2", "--join", ticket], "would not restore the same"),
+        (file, ["n1", "--join", ticket], "it would forget its votes"),
+        (file, ["n2", "--join", "54"], "expected the ticket"),
+        (file, ["n9"], "n9"),
+    ]
+
+    for config, options, message in attempts:
+        done = restore(config, url, "--node", *options)
+        assert (done.exit_code, message in done.output) == (ExitCode.USAGE, True), done.output
+    assert not any(one.data.exists() for one in load(file).nodes.values())
+
+
+def with_one_voter(lab: Lab) -> Lab:
+    """Give the empty nodes of the group the first member list that the hosts of a restore have."""
+    members = {name: Member("127.0.0.1:1", "", name == "n1", int(name == "n1"), 1) for name in lab.names}
+    for name in lab.names:
+        member = lab.members[name]
+        lab.kill(name)
+        RaftLog(member.journal, member.engine.log.hard_state).bootstrap(decode_members(encode_members(members)))
+    return lab
+
+
+def test_the_only_voter_leads_once_it_meets_another_node_and_then_shares_the_vote() -> None:
+    with simulated_clock() as clock:
+        lab = with_one_voter(Lab(clock, is_bootstrapped=False))
+        for names in (["n2", "n3"], ["n1"]):
+            for name in names:
+                lab.start(name)
+            lab.connect_all()
+            lab.run_s(3.0)
+            assert lab.leader() is None
+            for name in names:
+                lab.kill(name)
+
+        for name in lab.names:
+            lab.start(name)
+        lab.connect_all()
+        lab.run_s(3.0)
+
+        assert voters(lab.members["n3"].engine.membership.members) == lab.names
+
+
+def test_the_only_voter_leads_again_after_losing_an_entry_that_it_had_sent() -> None:
+    with simulated_clock() as clock:
+        lab = with_one_voter(Lab(clock, is_bootstrapped=False))
+        for name in ("n1", "n2"):
+            lab.start(name)
+        lab.connect_all()
+        lab.sync("n1")
+        while lab.members["n2"].journal.last_index == 1:
+            clock.now_s += 0.02
+            lab.tick("n1")
+            lab.settle_pair("n1", "n2")
+        lab.members["n1"].journal.truncate_from(2)
+        lab.kill("n1")
+
+        lab.start("n1")
+        lab.connect_all()
+        lab.run_s(3.0)
+
+        assert voters(lab.members["n2"].engine.membership.members) == ["n1", "n2"]
