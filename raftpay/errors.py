@@ -93,6 +93,14 @@ class DiskFullError(StorageError):
     """The disk is full. The write did not happen; reads continue."""
 
 
+class HistoryMissingError(StorageError):
+    """A read needs a segment of history that this node has not fetched yet. Nothing is damaged."""
+
+    def __init__(self, segment: int, message: str = "") -> None:
+        super().__init__(message or f"segment {segment} of the history has not been fetched to this node yet")
+        self.segment = segment
+
+
 class WireError(RaftpayError):
     """Bytes from the network violate the protocol. The connection that sent them is closed."""
 

@@ -18,13 +18,15 @@ from raftpay.backup.catalog import gaps, link_at, links_agree, list_paged, sort_
 from raftpay.backup.objects import PIECE, piece_count
 from raftpay.backup.repository import HISTORY, BackupRepository, SavedState, SnapshotObject, object_name
 from raftpay.backup.table_objects import sizes_near
-from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, Rejected, StorageError
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, Rejected, StorageError
+from raftpay.history.chain import number_in
+from raftpay.history.missing import is_partial
 from raftpay.storage.atomic_files import read_parts
 from raftpay.storage.directory import read_identity
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
-from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists
+from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists, is_segment_file
 from raftpay.storage.table_files import is_replaceable
 
 BLOCK_BYTES_MAX: Final = 16 << 20
@@ -135,11 +137,11 @@ def snapshot_files(
 ) -> dict[str, StateFile]:
     """Return the files that a snapshot names and then the snapshot file itself, keyed by their object names.
 
-    `tables` comes from `register_tables`. Raises DamagedFileError.
+    They include segments not fetched yet. `tables` comes from `register_tables`. Raises DamagedFileError.
     """
-    files = []
+    files, may_lack_segments = [], is_partial(disk)
     for file, is_here in expand_file_lists(disk, info.header.files):
-        if not is_here:
+        if not is_here and not (may_lack_segments and is_segment_file(file.name)):
             raise DamagedFileError(
                 file.name, f"{file.name} is missing or damaged, and {info.name} cannot be backed up without it"
             )
@@ -170,8 +172,13 @@ def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) 
 
 
 def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile]) -> None:
-    """Upload the files that are missing or incomplete in the backup. Raises DamagedFileError and StorageError."""
+    """Upload the files that are missing or incomplete in the backup. Raises DamagedFileError and StorageError.
+
+    Raises HistoryMissingError if the backup lacks a file that this node has not fetched yet.
+    """
     for name in incomplete_files(files, stored_pieces(backups, files)):
+        if is_segment_file(own := files[name].name) and not disk.exists(own) and is_partial(disk):
+            raise HistoryMissingError(number_in(own), f"the backup lacks {own}, which this node has not fetched yet")
         try:
             backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
         except CorruptionError as error:

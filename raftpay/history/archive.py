@@ -4,26 +4,30 @@ A segment belongs to the archive only if its files are complete and it continues
 files are ignored. *Derived* files (lookup files, catalogs and indexes) only speed up reads, and are rebuilt from the
 segments if they are missing or corrupt.
 
+A *partial* archive also has segments that it knows only from their summaries (missing.py). Their files arrive later, in
+any order, and until then a read of one raises HistoryMissingError.
+
 One thread writes (*seals*) segments. Other threads may read meanwhile, and see only the segments that are fully
 written.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, Self
 
 from raftpay import native
-from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history import chain
 from raftpay.history.chain import DERIVED_FOLDER, Manifest, catalog_name, file_name, lookup_name, manifest_of
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.columns import TABLES, Numbers, SegmentColumns, TableSchema, genesis, segment_of
 from raftpay.history.derivation import BackgroundDeriver
 from raftpay.history.files import parts_of, publish, sha256, state_file
+from raftpay.history.groups import GroupFiles
 from raftpay.history.index.account_index import AccountSegmentIndex
-from raftpay.history.index.catalog import Catalog, SealedSegments, SegmentSummary, read_catalog
+from raftpay.history.index.catalog import SealedSegments, SegmentSummary
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.index.keys import KeyHasher
 from raftpay.history.index.lookup_format import LookupHeader, encode_lookup, read_header, without_notes
@@ -32,14 +36,24 @@ from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import CACHE_BYTES, ReadCache
 from raftpay.history.index.run_set import RunSet
 from raftpay.history.index.runs import segments_of
+from raftpay.history.missing import (
+    MARKER,
+    KnownSegment,
+    MissingSegments,
+    is_partial,
+    known_segments,
+    mark_partial,
+    read_marker,
+)
 from raftpay.history.parquet.store import ParquetStore, TableStore
+from raftpay.history.summaries import SummaryFiles, outline_of
 from raftpay.ledger.sealed_history import SegmentRows
-from raftpay.storage.atomic_files import put_in_place, run_steps, temporary_name
+from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, temporary_name
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.journal_format import REBUILD_ADVICE
 from raftpay.storage.overlay import file_in_memory
-from raftpay.storage.snapshots import StateFile, encode_list
+from raftpay.storage.snapshots import SUMMARY_SUFFIX, StateFile
 
 
 class Archive:
@@ -65,7 +79,12 @@ class Archive:
         self.index = self.index_type(disk, self.read_cache, self._segment)
         self.by_account = self.by_account_type(disk, self.read_cache, self.sealed, self._moved)
         self.indexes = self.index, self.by_account
-        self._lists: tuple[StateFile, ...] = ()
+        self.summaries = SummaryFiles(disk, self.list_segments, self.sealed.manifest, self._segment)
+        # While the archive is partial, this has the files that its marker names. Otherwise it is empty.
+        self._marked: Sequence[StateFile] = ()
+        # Outside a node, this may be set to a function that returns the content of a missing segment's file.
+        self.read_missing: Callable[[StateFile], bytes] | None = None
+        self._groups = GroupFiles(disk, self.sealed, self.list_segments)
         self._chain_reader = ChainReader(disk, self.store)
         self._deriver = BackgroundDeriver(disk, self._chain_reader)
         self._genesis = genesis(cluster_id)
@@ -114,9 +133,15 @@ class Archive:
         return len(self.sealed)
 
     @property
+    def is_partial(self) -> bool:
+        """Whether segments are missing, or `finish` has not been run since the last one arrived."""
+        return bool(self._marked)
+
+    @property
     def files(self) -> list[StateFile]:
-        """The Parquet files of all sealed segments."""
-        return [file for header in self.sealed.headers for file in header.files]
+        """The Parquet files of all sealed segments that are on this disk."""
+        missing = self.sealed.missing
+        return [file for one in self.sealed.headers if one.manifest.number not in missing for file in one.files]
 
     def has(self, file: StateFile) -> bool:
         """Return whether `file`, with this size and digest, belongs to a sealed segment."""
@@ -125,9 +150,15 @@ class Archive:
     @property
     def state_files(self) -> list[StateFile]:
         """The files that a snapshot depends on: each full group's file list, and the files of the newer segments."""
-        lists = self._lists  # Read the lists before the segments, because another thread may be adding to both.
-        rest = self.sealed.headers[len(lists) * self.list_segments :]
-        return [*lists, *(file for header in rest for file in header.files)]
+        return [file for file in self.summarised_files if not file.name.endswith(SUMMARY_SUFFIX)]
+
+    @property
+    def summarised_files(self) -> list[StateFile]:
+        """The `state_files`, and then the summary files that cover their segments, unless one is not written yet."""
+        # Read the lists before the segments, because another thread may be adding to both.
+        lists, segments = self._groups.lists, self.segments
+        rest = self.sealed.headers[len(lists) * self.list_segments : segments]
+        return [*lists, *(file for header in rest for file in header.files), *self.summaries.covering(segments)]
 
     def close(self) -> None:
         self._deriver.stop()
@@ -150,8 +181,9 @@ class Archive:
         yield
         if segment.number < self.segments:
             self._check_same(segment)
-            return
-        assert segment.number == self.segments, f"segment {segment.number} comes after {self.segments}"
+            if segment.number not in self.sealed.missing:
+                return
+        assert segment.number <= self.segments, f"segment {segment.number} comes after {self.segments}"
         manifest = manifest_of(segment, self._previous(segment.number))
         yield
         files = []
@@ -162,7 +194,8 @@ class Archive:
                 files += sealed
         yield from self._derive(segment, manifest, files)
         self.by_account.retry_deferred()
-        yield from self._write_lists()
+        self.summaries.retry_deferred()
+        yield from self._groups.write()
 
     def _seal_table(
         self, segment: SegmentColumns, manifest: Manifest, table: TableSchema, sealed: list[StateFile]
@@ -187,12 +220,22 @@ class Archive:
         return self.sealed.headers[number - 1].manifest.digest if number else self._genesis
 
     def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
-        """Write the segment's lookup file, add it to the key index, and then make it visible to readers."""
+        """Write the segment's lookup file and summary, add it to the key index, and then make it visible to readers."""
+        number, outline = manifest.number, outline_of(segment, manifest)
+        is_missing = number in self.sealed.missing
+        if is_missing and outline != self.summaries.outlines[number]:
+            raise StorageError(f"segment {number} differs from the summary that this node relied on. {REBUILD_ADVICE}")
         yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
         header = self._read_header(lookup_name(manifest))
-        if self.index.segments == manifest.number:
-            yield from self.index.add(segment, manifest)
-        self.sealed.append(header)
+        self.summaries.expect(number)
+        yield from self.summaries.add(number, outline)
+        if not self.index.covers(number):
+            yield from self.index.add(segment, manifest, is_fetched=is_missing)
+        if is_missing:
+            self.sealed.replace_files(manifest, files)
+            self.sealed.missing.remove(number)
+        else:
+            self.sealed.append(header)
 
     def _read_header(self, name: str) -> LookupHeader:
         file = self.disk.open(name)
@@ -201,35 +244,15 @@ class Archive:
         finally:
             file.close()
 
-    def _write_lists(self) -> Steps:
-        """Write the file list and the catalog for each full group of `list_segments` segments, unless they exist."""
-        while (end := (len(self._lists) + 1) * self.list_segments) <= self.segments:
-            part = slice(end - self.list_segments, end)
-            group = self.sealed.headers[part]
-            data, last = encode_list([file for header in group for file in header.files]), group[-1].manifest
-            file = StateFile(chain.list_name(last), len(data), sha256(data))
-            if not self._is_here(file):
-                yield from publish(self.disk, file.name, [data])
-            if read_catalog(self.disk, catalog_name(last)) != (catalog := self.sealed.catalog(part, file)):
-                yield from publish(self.disk, catalog_name(last), catalog.encode())
-            self._lists = (*self._lists, file)
-            yield
-
-    def _is_here(self, file: StateFile) -> bool:
-        try:
-            return self.disk.exists(file.name) and state_file(self.disk, file.name) == file
-        except CorruptionError:
-            return False
-
     # ---- Loading segments that are already on disk
 
     def _start(self, *, is_thorough: bool) -> Steps:
         names = [name for name in self._names(chain.DERIVED_FOLDER) if not name.endswith(chain.LOOKUP_SUFFIX)]
-        for name in () if is_thorough else sorted(filter(chain.is_catalog, names), key=chain.number_in):
-            catalog = read_catalog(self.disk, name)
-            if catalog is not None and self._continues(catalog):
-                self.sealed.extend(catalog)
-                self._lists = (*self._lists, catalog.listed)
+        self._marked = read_marker(self.disk) if is_partial(self.disk) else ()
+        marked = known_segments(self.disk, self._marked, self._genesis)
+        self.sealed.append_known(marked)
+        self._groups.load_lists(self._marked)
+        self._groups.load_catalogs(() if is_thorough or marked else names, self._genesis)
         known = self.segments
         waiting = list(self._chain_reader.manifests_after(known, self._previous(known)))
 
@@ -237,60 +260,46 @@ class Archive:
             return self._previous(number + 1) if number < known else waiting[number - known].digest
 
         self.index.load(names, known + len(waiting), digest_of)
-        while self.index.segments < known:
-            yield from self.index.add(*self._segment(self.index.segments))
+        if marked:
+            self._find_missing(marked)
+        for number in self.index.gaps(known):
+            if number not in self.sealed.missing:
+                yield from self.index.add(*self._segment(number))
         yield from self._take_all(waiting)
+        self.summaries.load(self._names(chain.FOLDER), self.segments, self.sealed.missing.__contains__)
         self.by_account.load(names, self.segments, digest_of)
 
-    def _continues(self, catalog: Catalog) -> bool:
-        """Return whether the catalog describes the next segments of the hash chain, and the files on this disk.
-
-        An intact copy of the catalog's file list shows that this node wrote those very files.
-        """
-        is_next = catalog.manifest(0).previous == self._previous(self.segments)
-        return is_next and len(catalog.summaries) == self.list_segments and self._is_here(catalog.listed)
-
-    def take_in(self, *, waits: bool = True) -> Steps:
+    def take_in(self, arrived: str = "") -> Steps:
         """Add the segments that have been fetched from a peer and continue the chain. Other files are ignored.
 
-        Their lookup and index files are built on background threads. If `waits` is false, segments that are not ready
-        yet are left for a later call. Raises CorruptionError for a segment that differs from what was sealed.
+        Their lookup and index files are built on background threads. `arrived` names the one file that is new since the
+        last call, and segments that are not ready yet are then left for a later call. Without it, all are added. Raises
+        CorruptionError for a segment that differs from what was sealed, after deleting the files of all segments that
+        are not added yet. Nothing depends on them, and the node fetches them again.
         """
-        last = self._deriver.last
-        end = (self.segments, self._previous(self.segments)) if last is None else (last.number + 1, last.digest)
         try:
-            manifests = list(self._chain_reader.manifests_after(*end))
-            yield from self._take_all(self._deriver.ready(manifests, self.index.hasher, waits=waits))
-        except StorageError:
+            manifests = self._deriver.fetched(arrived, self.segments, self._previous(self.segments))
+            yield from self._take_all(self._deriver.ready(manifests, self.index.hasher, waits=not arrived))
+        except StorageError as error:
             self._deriver.stop()
+            for name in self._names(chain.FOLDER) if isinstance(error, CorruptionError) else ():
+                if any(number >= self.segments for number in chain.segments_in([name])):
+                    self.disk.remove(name)
             raise
 
     def _take_all(self, manifests: Iterable[Manifest]) -> Steps:
         for manifest in manifests:
             yield
             yield from self._take(manifest)
-        yield from self._write_lists()
-
-    def take_in_fetched(self, *, waits: bool = True) -> Steps:
-        """Like `take_in`, but on a CorruptionError also delete the files of all segments that are not added yet.
-
-        The node then fetches them again. Deleting is safe because nothing depends on them yet, and necessary because
-        the background repair covers only added segments.
-        """
-        try:
-            yield from self.take_in(waits=waits)
-        except CorruptionError:
-            for name in self._names(chain.FOLDER):
-                if any(number >= self.segments for number in chain.segments_in([name])):
-                    self.disk.remove(name)
-            raise
+        yield from self._groups.write()
 
     def _take(self, manifest: Manifest) -> Steps:
         """Add a segment whose Parquet files are on disk, building its lookup and index files unless they exist."""
         header = self._chain_reader.header(lookup_name(manifest))
         if header is not None and header.manifest == manifest and self._has_sizes(header.files):
-            if manifest.number == self.index.segments and not (yield from self.index.take(manifest)):
+            if not self.index.covers(manifest.number) and not (yield from self.index.take(manifest)):
                 yield from self.index.add(self._chain_reader.segment(manifest), manifest)
+            self.summaries.expect(manifest.number)
             self.sealed.append(header)
             return
         files = [state_file(self.disk, file_name(manifest, table)) for table in manifest.tables]
@@ -312,6 +321,77 @@ class Archive:
     def _names(self, folder: str) -> list[str]:
         return [f"{folder}/{name}" for name in self.disk.list(folder)]
 
+    # ---- Running with missing segments
+
+    def take_summaries(self, named: Sequence[StateFile]) -> Steps:
+        """Add the segments of a snapshot that names these files, as missing. Its lists and summaries must be on disk.
+
+        Raises CorruptionError if they describe another history, or if one is damaged. That one is then removed.
+        """
+        self._deriver.stop()
+        try:
+            known = known_segments(self.disk, named, self._genesis)
+        except DamagedFileError as error:
+            if self.disk.exists(error.name):
+                self.disk.remove(error.name)
+            raise
+        first, missing = self.segments, self.sealed.missing
+        if (both := min(first, len(known))) and known[both - 1].outline.manifest.digest != self._previous(both):
+            raise CorruptionError(f"segment {both - 1} of the snapshot differs from the one on this disk")
+        self.summaries.take([segment.encoded for segment in known])
+        if len(known) <= first:
+            return
+        yield from mark_partial(self.disk, named)
+        self._marked = named
+        numbers = (*missing.newest_first(range(first)), *range(first, len(known)))
+        self.sealed.missing = MissingSegments({number: known[number].outline for number in numbers})
+        self.sealed.append_known(known[first:])
+        self._groups.load_lists(named)
+        yield from self._groups.write()
+
+    def _find_missing(self, marked: Sequence[KnownSegment]) -> None:
+        """Note at a start which segments have not arrived yet, and which copies of their files the others have."""
+        self.sealed.missing = MissingSegments({one: marked[one].outline for one in self.index.gaps(len(marked))})
+        for manifest in (one.outline.manifest for one in marked):
+            name = lookup_name(manifest)
+            if manifest.number not in self.sealed.missing and (header := self._chain_reader.header(name)) is not None:
+                self.sealed.replace_files(manifest, header.files)
+
+    def fill(self, number: int, contents: Mapping[str, bytes]) -> Steps:
+        """Verify, store and index a missing segment. `contents` has its files by name, except those already on disk.
+
+        Any release's files will do. Raises CorruptionError if their rows differ from those in the hash chain. After
+        that, or after DiskFullError, the segment is still missing.
+        """
+        if number not in self.sealed.missing:
+            return
+        manifest = self.sealed.manifest(number)
+        names = [file_name(manifest, table) for table in manifest.tables]
+        data = {name: contents[name] if name in contents else read_whole(self.disk, name) for name in names}
+        segment = self._chain_reader.verified(manifest, data)
+        yield
+        for name in filter(contents.__contains__, names):
+            yield from publish(self.disk, name, parts_of(data[name]))
+        yield from self._derive(segment, manifest, [StateFile(name, len(it), sha256(it)) for name, it in data.items()])
+
+    def fetch_now(self, numbers: Iterable[int]) -> None:
+        """Get those segments that are missing through `read_missing`. Raises HistoryMissingError if that is not set."""
+        for number in filter(self.sealed.missing.__contains__, numbers):
+            if self.read_missing is None:
+                raise HistoryMissingError(number)
+            files = self.sealed.headers[number].files
+            run_steps(self.fill(number, {file.name: self.read_missing(file) for file in files}))
+
+    def finish(self) -> Steps:
+        """Turn a partial archive into a complete one, if no segment is missing any more."""
+        if self.is_partial and not self.sealed.missing:
+            yield from self._groups.rewrite(0)
+            if is_partial(self.disk):
+                self.disk.remove(MARKER)
+            self.disk.fsync_folder(chain.FOLDER)
+            self._marked = ()
+            self.store.rest()
+
     # ---- Reading from lookup files
 
     def lookup(self, number: int) -> LookupFile:
@@ -326,6 +406,8 @@ class Archive:
 
     def _open(self, manifest: Manifest, read_cache: ReadCache) -> LookupFile:
         """Open the segment's lookup file. Raises PageDamagedError if it is corrupt, missing or for another segment."""
+        if manifest.number in self.sealed.missing:
+            raise HistoryMissingError(manifest.number)
         name = lookup_name(manifest)
         if (file := read_cache.open(self.disk, name)) is not None:
             try:
@@ -388,6 +470,8 @@ class Archive:
         """Read a sealed segment. Raises CorruptionError if one of its files is corrupt or missing."""
         if number >= self.segments:  # During startup, the index may cover segments that are not loaded yet.
             raise CorruptionError(f"segment {number} is needed to rebuild the index, and has not been opened yet")
+        if number in self.sealed.missing:
+            raise HistoryMissingError(number)
         manifest = self.sealed.headers[number].manifest
         for name in manifest.file_names:
             if not self.disk.exists(name):
@@ -397,43 +481,55 @@ class Archive:
     # ---- Repairing damaged files
 
     def derived_of(self, number: int) -> Iterator[str]:
-        """Yield the name of the segment's lookup file and, if it ends a group, of the group's file list and catalog."""
+        """Yield the segment's lookup file and summary and, if it ends a group, the group's file list and catalog."""
         manifest = self.sealed.headers[number].manifest
-        yield lookup_name(manifest)
-        if (number + 1) % self.list_segments == 0 and number < len(self._lists) * self.list_segments:
-            yield from (chain.list_name(manifest), catalog_name(manifest))
+        if number not in self.sealed.missing:
+            yield lookup_name(manifest)
+        if self.summaries.is_written(manifest, is_missing=number in self.sealed.missing):
+            yield chain.summary_name(manifest)
+        if (number + 1) % self.list_segments == 0 and number < len(self._groups.lists) * self.list_segments:
+            yield from [chain.list_name(manifest), catalog_name(manifest)][: 1 if self.is_partial else 2]
 
     @property
     def derived(self) -> list[str]:
         """The names of all files that this node can rebuild from its segments, including the index files."""
         names = [name for number in range(self.segments) for name in self.derived_of(number)]
-        return names + [run.name for index in self.indexes for run in index.runs]
+        return names + self.other_derived
+
+    @property
+    def other_derived(self) -> list[str]:
+        """The names of the files that this node can rebuild, and that belong to no single segment."""
+        return [run.name for index in self.indexes for run in index.runs] + [MARKER] * self.is_partial
 
     def is_derived(self, name: str) -> bool:
         """Return whether `name` is a file that this node can rebuild from its segments."""
         if 0 <= (number := chain.number_in(name)) < self.segments:
             return name in self.derived_of(number)
-        return any(run.name == name for index in self.indexes for run in index.runs)
+        return name in self.other_derived
 
     def index_of(self, name: str) -> RunSet:
         """Return the index, by key or by account, to which the file `name` belongs."""
         return self.by_account if segments_of(name, self.by_account.prefix) else self.index
 
     def rebuild_derived(self, name: str) -> Steps:
-        """Rebuild a lookup file, catalog, file list or index file. Raises CorruptionError if a segment is corrupt.
+        """Rebuild a file for which `is_derived` is true. Raises CorruptionError if a segment is corrupt.
 
         The rebuild of a large index file is only started here. Later calls of `RunSet.work` finish it.
         """
         header = self._header_of(name)
-        if header is None:
+        if name == MARKER:
+            yield from mark_partial(self.disk, self._marked) if self.is_partial else ()
+        elif header is None:
             self.index_of(name).distrust(name)
             yield from self.index_of(name).work()
         elif name == lookup_name(header.manifest):
             segment, _ = self._segment(header.manifest.number)
             yield
             yield from self._rewrite_lookup(segment, header.manifest, header.files)
+        elif name.endswith(SUMMARY_SUFFIX):
+            yield from self.summaries.rewrite(header.manifest.number)
         else:
-            yield from self._rewrite_list(header.manifest.number // self.list_segments)
+            yield from self._groups.rewrite(header.manifest.number)
 
     def _rewrite_lookup(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
         yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
@@ -467,12 +563,7 @@ class Archive:
         files = [StateFile(name, found.size_bytes, found.digest) if f.name == name else f for f in header.files]
         yield from self._rewrite_lookup(segment, header.manifest, files)
         self.sealed.replace_files(header.manifest, files)
-        yield from self._rewrite_list(header.manifest.number // self.list_segments)
-
-    def _rewrite_list(self, place: int) -> Steps:
-        """Rewrite the file list and the catalog of segment group number `place`, and of all later groups."""
-        self._lists = self._lists[:place]
-        yield from self._write_lists()
+        yield from self._groups.rewrite(header.manifest.number)
 
 
 # `derive_all` does nothing for fewer segments than this. `Archive.open` builds their files fast enough on one thread.

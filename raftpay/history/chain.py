@@ -14,7 +14,7 @@ import msgspec
 from raftpay.errors import CorruptionError, FormatVersionError
 from raftpay.history.columns import TABLES, SegmentColumns
 from raftpay.ledger.row import FIRST_VERSION, VERSIONS
-from raftpay.storage.snapshots import LIST_SUFFIX
+from raftpay.storage.snapshots import LIST_SUFFIX, SUMMARY_SUFFIX
 
 FOLDER: Final = "archive"
 DERIVED_FOLDER: Final = "index"
@@ -105,6 +105,11 @@ def list_name(manifest: Manifest) -> str:
     return f"{FOLDER}/{_stem(manifest)}{LIST_SUFFIX}"
 
 
+def summary_name(manifest: Manifest) -> str:
+    """Return the path of the summary file that ends with this segment."""
+    return f"{FOLDER}/{_stem(manifest)}{SUMMARY_SUFFIX}"
+
+
 def catalog_name(manifest: Manifest) -> str:
     """Return the path of the catalog file for the group of segments that ends with this one."""
     return f"{DERIVED_FOLDER}/{_stem(manifest)}{_CATALOG_SUFFIX}"
@@ -124,9 +129,12 @@ def _stem(manifest: Manifest) -> str:
     return f"{manifest.number:08d}-{manifest.digest[:_NAMED_DIGEST_BYTES].hex()}"
 
 
-def segments_in(names: Iterable[str]) -> dict[int, dict[str, list[str]]]:
+SegmentNames = dict[int, dict[str, list[str]]]
+
+
+def segments_in(names: Iterable[str]) -> SegmentNames:
     """Group the segment files among `names` by segment number, and then by the digest in the name."""
-    found: dict[int, dict[str, list[str]]] = {}
+    found: SegmentNames = {}
     for name in names:
         match = _NAME.fullmatch(name)
         if match is not None:

@@ -5,7 +5,7 @@ chain reads only the manifests. The rows are checked against the digest when `Ch
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -13,6 +13,8 @@ from raftpay.errors import CorruptionError
 from raftpay.history.chain import (
     FOLDER,
     Manifest,
+    SegmentNames,
+    file_metadata,
     file_name,
     lookup_name,
     lookup_of,
@@ -45,7 +47,11 @@ class ChainReader:
         """Yield the manifests from segment `number` on. `previous` is the digest of the segment before that one."""
         names = self._disk.list(FOLDER)
         # The names are sorted and begin with the segment's number, so bisection skips the earlier segments.
-        on_disk = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
+        later = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
+        return self.manifests_among(later, number, previous)
+
+    def manifests_among(self, on_disk: SegmentNames, number: int, previous: bytes) -> Iterator[Manifest]:
+        """Like `manifests_after`, but for a caller that knows which files there are."""
         while (manifest := self._next(on_disk.get(number, _NO_FILES), number, previous)) is not None:
             yield manifest
             number, previous = number + 1, manifest.digest
@@ -88,14 +94,23 @@ class ChainReader:
 
         `instead` maps the name of a segment file to another file that is read in its place.
         """
+        return self._decode(manifest, lambda name: read_whole(self._disk, instead.get(name, name)))
+
+    def verified(self, manifest: Manifest, contents: Mapping[str, bytes]) -> SegmentColumns:
+        """Like `segment`, for files that were fetched into memory. It also checks the manifest in each of them."""
+        for name, data in contents.items():
+            if self._store.about(name, data) != file_metadata(manifest):
+                raise CorruptionError(f"{name}: describes another segment than the hash chain does")
+        return self._decode(manifest, contents.__getitem__)
+
+    def _decode(self, manifest: Manifest, read: Callable[[str], bytes]) -> SegmentColumns:
         tables: dict[str, TableColumns] = {}
         for table, span in zip(tables_of(manifest.version), manifest.spans, strict=True):
             if not span.count:
                 tables[table.name] = TableColumns.empty(table, span.first)
                 continue
             name = file_name(manifest, table.name)
-            data = read_whole(self._disk, instead.get(name, name))
-            tables[table.name] = self._store.decode(name, data, ExpectedRows(table, span.first, span.count))
+            tables[table.name] = self._store.decode(name, read(name), ExpectedRows(table, span.first, span.count))
         numbers = tables[TRANSFERS.name].numbers
         moves = moves_of(numbers["debit"], numbers["credit"])
         segment = SegmentColumns(manifest.number, manifest.time, tables, moves, manifest.version)

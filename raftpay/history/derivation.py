@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
-from raftpay.history.chain import Manifest, file_name, lookup_name
+from raftpay.history.chain import FOLDER, Manifest, SegmentNames, file_name, lookup_name, segments_in
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.files import publish, state_file
 from raftpay.history.index.keys import KeyHasher
@@ -44,15 +44,28 @@ class BackgroundDeriver:
         self._disk, self._chain_reader = disk, chain_reader
         self._threads: ThreadPoolExecutor | None = None
         self._waiting: deque[tuple[Manifest, Future[None]]] = deque()
+        # The segments' files on disk, or None until the folder is listed. Listing it for each would be quadratic.
+        self._names: SegmentNames | None = None
 
-    @property
-    def last(self) -> Manifest | None:
-        return self._waiting[-1][0] if self._waiting else None
+    def fetched(self, arrived: str, number: int, previous: bytes) -> list[Manifest]:
+        """Return the segments on disk that follow the queue. With an empty one, they are as in `manifests_after`.
+
+        `arrived` names the only file that is new since the last call. If it is "", the folder is listed again.
+        """
+        if self._names is None or not arrived:
+            self._names = segments_in(f"{FOLDER}/{name}" for name in self._disk.list(FOLDER))
+        for at, by_digest in segments_in([arrived]).items():
+            for digest in by_digest:
+                known = self._names.setdefault(at, {})
+                known[digest] = sorted({*known.get(digest, ()), arrived})
+        if self._waiting:
+            number, previous = self._waiting[-1][0].number + 1, self._waiting[-1][0].digest
+        return list(self._chain_reader.manifests_among(self._names, number, previous))
 
     def ready(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
         """Add `manifests` to the queue, and yield the queued segments in order as their files are finished.
 
-        `manifests` must continue after `last`. With `waits`, this ends when the queue is empty, and otherwise as soon
+        `manifests` must come from `fetched`. With `waits`, this ends when the queue is empty, and otherwise as soon
         as it is short enough. An error from a background thread is raised when its segment would be yielded.
         """
         for manifest in manifests:
@@ -65,7 +78,7 @@ class BackgroundDeriver:
             )
             yield from self._derived(_WAITING_MAX)
         yield from self._derived(0 if waits else _WAITING_MAX)
-        if not self._waiting:
+        if waits:
             self.stop()
 
     def _derived(self, waiting_max: int) -> Iterator[Manifest]:
@@ -78,5 +91,5 @@ class BackgroundDeriver:
         """Empty the queue, and return once no thread is writing any more."""
         if self._threads is not None:
             self._threads.shutdown(cancel_futures=True)
-        self._threads = None
+        self._threads = self._names = None
         self._waiting.clear()

@@ -2,7 +2,7 @@
 
 Reading one row costs about ten microseconds and one to three pages. A query is a generator that works in short slices,
 and never waits for the disk on the event loop (index/read_cache.py). If it finds a corrupt lookup file, it rebuilds the
-file and tries once more.
+file and tries once more. If a missing segment could change its answer, it waits for that segment (missing.py).
 
 A row *targets* another row if it posts, voids, expires or reverses it.
 """
@@ -20,12 +20,13 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, HistoryMissingError
 from raftpay.history.account_history import AccountHistory, AccountPager, compiled_pager
 from raftpay.history.archive import Archive
 from raftpay.history.columns import BALANCES, TRANSFERS
 from raftpay.history.index.keys import KeyKind, PackedKeys, key_of
 from raftpay.history.index.pages import PageDamagedError
+from raftpay.history.missing import MissingSegments
 from raftpay.ledger.row import COLUMNS, EXPIRY, NOTE, TARGETED, LedgerRow
 from raftpay.ledger.sealed_history import (
     MOVES,
@@ -37,7 +38,7 @@ from raftpay.ledger.sealed_history import (
     RowQuery,
     TargetTotals,
 )
-from raftpay.ledger.slices import Slices
+from raftpay.ledger.slices import HistoryWait, Slices
 
 # The total of a transfer's refunds is cached once there are at least this many of them.
 _MANY: Final = 4
@@ -51,6 +52,17 @@ _COLUMNS: Final = ("link", "flags", "amount")
 _NONE: Final = TargetTotals()
 
 _Cells = list[tuple[int, ...]]
+
+
+def wait_for_segments(archive: Archive, needed: Callable[[MissingSegments], list[int]]) -> Slices[None]:
+    """Wait until `needed` names no more missing segments. Raises HistoryMissingError if the caller gives up."""
+    while archive.sealed.missing and (numbers := needed(archive.sealed.missing)):
+        wait = HistoryWait(numbers)
+        yield wait
+        if wait.error is not None:
+            raise wait.error
+        if not wait.is_over:
+            archive.fetch_now(numbers[:1])
 
 
 class TargetSums:
@@ -75,6 +87,9 @@ class TargetSums:
         sealed, found = self._archive.sealed, dict[int, TargetTotals]()
         if not rows or min(rows) >= (end := min(end, sealed.end)):
             return found
+        if sealed.missing:
+            numbers = sealed.segments_of_rows(min(rows), end)
+            yield from wait_for_segments(self._archive, lambda missing: missing.targeting(rows, numbers))
         among = range(sealed.ordinal_of(min(rows)), sealed.ordinal_of(end - 1) + 1)
         unknown = [row for row in rows if row not in self._sums]
         if len(unknown) == len(rows) <= _FEW_ROWS:
@@ -172,6 +187,15 @@ _ROWS_PER_SLICE: Final = 64
 Answer = TypeVar("Answer")
 
 
+def _searched(query: RowQuery, numbers: range, missing: MissingSegments) -> list[int]:
+    """Return some of the missing segments among `numbers` that a search through the index could have matches in."""
+    return missing.among(numbers) if query.target is None else missing.targeting((query.target,), numbers)
+
+
+def _while_all_missing(numbers: list[int], missing: MissingSegments) -> list[int]:
+    return numbers if all(number in missing for number in numbers) else []
+
+
 class SealedFiles:
     """Answers the ledger's queries (`SealedHistory`) from an archive's files, even while another thread adds some."""
 
@@ -188,8 +212,16 @@ class SealedFiles:
         return self._archive.segments
 
     def _read(self, answer: Callable[[], Answer]) -> Slices[Answer]:
-        """Call `answer` without blocking the event loop. If it hits a corrupt lookup file, rebuild that and retry."""
-        return self._archive.read_cache.do(partial(self._repairing, answer))
+        """Call `answer` without blocking the event loop. If it hits a corrupt lookup file, rebuild that and retry.
+
+        If it hits a missing segment, wait for that and retry.
+        """
+        while True:
+            try:
+                return (yield from self._archive.read_cache.do(partial(self._repairing, answer)))
+            except HistoryMissingError as error:
+                numbers = range(error.segment, error.segment + 1)
+            yield from wait_for_segments(self._archive, partial(MissingSegments.among, numbers=numbers))
 
     def _repairing(self, answer: Callable[[], Answer]) -> Answer:
         repaired: set[str] = set()
@@ -205,9 +237,30 @@ class SealedFiles:
     # ---- Queries by id
 
     def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
+        if self._archive.sealed.missing:
+            return self._may_contain_if_partial(ids, segments)
         return self._archive.index.suspects(ids, segments=segments)
 
+    def _may_contain_if_partial(self, ids: Sequence[str], segments: int) -> Slices[list[str]]:
+        # Ask about the missing segments first. One that arrives meanwhile is in the index before it leaves them.
+        unknown = self._archive.sealed.missing.suspects(ids)
+        return [*dict.fromkeys(unknown + (yield from self._archive.index.suspects(ids, segments=segments)))]
+
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
+        sealed, found = self._archive.sealed, dict[str, LedgerRow | FailedId]()
+        while sealed.missing:
+            # An id occurs only once, so one that the index finds needs no missing segment.
+            missing, count = sealed.missing, len(sealed.missing)
+            found |= yield from self._find_indexed(ids)
+            ids = [id_ for id_ in ids if id_ not in found]
+            numbers = missing.with_ids(ids)
+            if missing is sealed.missing and len(missing) == count:
+                if not numbers:
+                    return found
+                yield from wait_for_segments(self._archive, partial(_while_all_missing, numbers))
+        return found | (yield from self._find_indexed(ids))
+
+    def _find_indexed(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         archive = self._archive
         hits = yield from archive.index.find(KeyKind.ID, PackedKeys.of(ids), archive.sealed.ordinals)
         # Maps each position that the index returned to the ids that may be at that position.
@@ -312,8 +365,10 @@ class SealedFiles:
         first, last = max(query.first, sealed.firsts[0] if sealed else 0), min(query.last, sealed.end)
         if first >= last:
             return found
+        if sealed.missing and query.limit:
+            yield from wait_for_segments(self._archive, partial(_searched, query, sealed.segments_of_rows(first, last)))
         kind, key = key_of(query)
-        asked, (known, few) = (kind, key, len(sealed)), self._prefetched
+        asked, (known, few) = (kind, key, len(sealed), len(sealed.missing)), self._prefetched
         if asked != known:
             few = yield from self._archive.read_cache.do(partial(self._try_few, kind, key, 0))
         self._prefetched = (None if query.limit else asked), few
@@ -334,7 +389,7 @@ class SealedFiles:
         return found[: query.limit]
 
     def _try_few(self, kind: KeyKind, keys: PackedKeys, first: int) -> list[LedgerRow] | None:
-        """Return the rows that may have `keys`, ascending, or None if there are too many or a file is corrupt.
+        """Return the rows that may have `keys`, ascending, or None if there are too many or one cannot be read.
 
         The index matches by hash, so the caller must check each row.
         """
@@ -343,7 +398,7 @@ class SealedFiles:
             if (ordinals := self._archive.index.try_few(kind, keys, first, _FEW)) is None:
                 return None
             rows = [self._row_at(*sealed.place_of(ordinal)) for ordinal in sorted(set(ordinals))]
-        except CorruptionError:
+        except (CorruptionError, HistoryMissingError):
             return None
         return [row for row in rows if row is not None]
 

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftpay.errors import CorruptionError
-from raftpay.history.chain import Manifest, lookup_name, manifest_of
+from raftpay.history.chain import Manifest, lookup_name, manifest_of, summary_name
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.columns import (
     ACCOUNTS,
@@ -36,14 +36,15 @@ from raftpay.history.columns import (
 from raftpay.history.index.keys import Fingerprints, KeyHasher, KeyKind, PackedKeys
 from raftpay.history.index.pages import check_pages
 from raftpay.history.parquet.store import TableStore
+from raftpay.history.summaries import decode_summary, outline_of
 from raftpay.ledger.fields import decode_metadata, encode_metadata
 from raftpay.ledger.row import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, TARGETED, VOID
 from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.system_rows import SUCCESSOR
-from raftpay.storage.atomic_files import read_parts
+from raftpay.storage.atomic_files import read_parts, read_whole
 from raftpay.storage.background import STEP_BYTES, Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.snapshots import LIST_SUFFIX, OpenFile, StateFile, decode_list
+from raftpay.storage.snapshots import LIST_SUFFIX, SUMMARY_SUFFIX, OpenFile, StateFile, decode_list
 
 
 def check_file(known: StateFile, open_file: OpenFile) -> Steps:
@@ -66,6 +67,8 @@ def check_derived(name: str, open_file: OpenFile) -> Steps:
     try:
         if name.endswith(LIST_SUFFIX):
             decode_list(name, file.pread(file.size(), 0))
+        elif name.endswith(SUMMARY_SUFFIX):
+            decode_summary(name, file.pread(file.size(), 0))
         else:
             yield from check_pages(file)
     finally:
@@ -162,6 +165,7 @@ def check_archive(
             problems.append(str(error))
             is_whole = False
         else:
+            problems += _summary_problems(disk, segment, manifest)
             if is_whole:
                 problems += _problems(history, segment)
                 problems += cross_check(manifest, history.balances)
@@ -182,6 +186,16 @@ def _file_problems(disk: Disk, chain_reader: ChainReader, manifest: Manifest) ->
             digest.update(part)
         if digest.digest() != known.digest:
             yield f"{known.name}: its bytes differ from those sealed"
+
+
+def _summary_problems(disk: Disk, segment: SegmentColumns, manifest: Manifest) -> Iterator[str]:
+    """Yield a message if the segment's summary is wrong, because a node that relied on it could accept an id twice."""
+    name = summary_name(manifest)
+    try:
+        if disk.exists(name) and decode_summary(name, read_whole(disk, name))[-1] != outline_of(segment, manifest):
+            yield f"{name}: does not describe the rows of its segment"
+    except CorruptionError as error:
+        yield str(error)
 
 
 def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:

@@ -21,6 +21,22 @@ class DiskJob:
         self.error: Exception | None = None
 
 
+class HistoryWait(DiskJob):
+    """A wait until the node has fetched one of the `segments` of history that it lacks.
+
+    An event loop does not run `steps`. It asks for the segments, sets `is_over`, and resumes the generator when one has
+    arrived. If its clock reaches `until_s` first, it stores an exception in `error`. Without an event loop, the next
+    slice fetches the segments itself.
+    """
+
+    __slots__ = ("is_over", "segments", "until_s")
+
+    def __init__(self, segments: list[int]) -> None:
+        super().__init__(iter(()))
+        self.segments, self.is_over = segments, False
+        self.until_s: float | None = None
+
+
 # The generator yields a DiskJob or None. The type is Any because mypy would otherwise refuse a bare `yield`.
 Slices = Generator[Any, None, Answer]
 # A function that runs a DiskJob in a thread, and then calls the given callback on the event loop.

@@ -55,6 +55,24 @@ class ScrubInfo(Struct, kw_only=True):
     damaged: list[str] = []
 
 
+class HistoryInfo(Struct, frozen=True):
+    """The progress of a node that runs while it still fetches sealed history. It is no copy of that history yet."""
+
+    # How many segments the history has, and how many of them the node lacks.
+    segments: int
+    missing: int
+    # Why no segment can be fetched at the moment, or "".
+    problem: str = ""
+    # True if the node cannot apply the next entry of the log until a segment has arrived.
+    is_holding_up_log: bool = False
+    # The peer or the backup from which the last segment came, or "".
+    source: str = ""
+
+    @property
+    def progress(self) -> str:
+        return f"{self.segments - self.missing:,} of {self.segments:,} segments"
+
+
 class UsageInfo(Struct, frozen=True):
     """The resources that a node has used since its start."""
 
@@ -116,6 +134,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     synchronous_waits_for_upgrade: whether the node's file asks for that mode, but a member does not know it.
     accounts_max, open_holds_max: the quotas in the node's file, or 0 for none. Those of the leader apply.
     failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
+    history: the progress of fetching sealed history; None if the node has all of it.
     """
 
     name: str
@@ -173,6 +192,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     losses: list[LossInfo] = []
     accounts_max: int = 0
     open_holds_max: int = 0
+    history: HistoryInfo | None = None
     data_directory: str
     pid: int
 

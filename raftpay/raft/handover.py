@@ -1,7 +1,7 @@
 """Transfers leadership to another node for `RaftNode` (Raft thesis 3.10).
 
 A leader hands over on request, or when it cannot serve, is unhealthy, has a wrong clock, may have a diverged ledger,
-has been replaced, or is not a preferred leader.
+has been replaced, lacks history that another node has, or is not a preferred leader.
 """
 
 import asyncio
@@ -24,6 +24,8 @@ logger = logging.getLogger("raftpay.raft")
 _CANNOT_SERVE_EVERY_S: Final = 5.0
 # A leader with a wrong clock asks for a successor only this often. There is no hurry, as it uses the majority's time.
 _WRONG_CLOCK_EVERY_S: Final = 60.0
+# A leader that lacks history asks a node that has it to take over at this interval. Each attempt pauses writes.
+_PARTIAL_EVERY_S: Final = 3.0
 # While the members' ledgers differ, leadership rotates at this interval. It is longer than RETRY_S, so that an empty
 # member has time to fetch each leader's snapshot.
 _DISPUTE_EVERY_S: Final = RETRY_S + 1.0
@@ -68,7 +70,7 @@ class Handover:
         self._task: asyncio.Task[None] | None = None
         # The node that was last asked to take over, and the earliest time for the next request.
         self._asked, self._next_s = "", float("-inf")
-        self._pending_until_s = float("-inf")
+        self._pending_until_s = self._partial_next_s = float("-inf")
         self._is_leading = False
         # The latest time at which this leader's clock was right, and the latest at which the members' ledgers agreed.
         self._clock_right_s = self._undisputed_s = now()
@@ -85,7 +87,8 @@ class Handover:
     async def to_another(self, timeout_s: float) -> bool:
         """Hand over to an up-to-date follower, trying healthy and preferred ones first. Return whether it worked."""
         others, preferred = self._engine.membership.other_voters, self._engine.membership.preferred_leaders
-        ranked = sorted(others, key=lambda name: (name in self._unfit, name not in preferred))
+        lacks_history = self._engine.membership.history.is_known_partial
+        ranked = sorted(others, key=lambda name: (lacks_history(name), name in self._unfit, name not in preferred))
         return await self.to_one_of(ranked, timeout_s)
 
     def check_successor(self, name: str) -> None:
@@ -102,6 +105,8 @@ class Handover:
             raise MembershipError(f"{name} is a learner: it can lead once it has caught up and votes")
         if name != engine.options.name and name not in engine.state.reached:
             raise MembershipError(f"{name} is not connected to the leader: start it, or check its network")
+        if engine.membership.history.is_known_partial(name) and not engine.membership.history.is_partial:
+            raise MembershipError(f"{name} is still fetching history: it can lead once `raftpay status` shows it done")
 
     async def to_one_of(
         self, names: Sequence[str], timeout_s: float, may_go: Callable[[], Awaitable[bool]] | None = None
@@ -160,6 +165,28 @@ class Handover:
         self._hand_over_if_disputed()
         self.hand_over_if_not_preferred()
         self._hand_over_if_replaced()
+        self._hand_over_if_partial()
+
+    def _hand_over_if_partial(self) -> None:
+        """Hand over to a voter that has all history if this node lacks some, and so must refuse some requests."""
+        engine, membership = self._engine, self._engine.membership
+        if not membership.history.is_partial or self.is_pending or now() < self._partial_next_s:
+            return
+        near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
+        complete = [name for name in membership.history.complete_among(near) if membership.counts(name)]
+        if engine.may_answer or engine.cross_checks.divergence.dispute:
+            # This node can serve, so it does not hand over to one that would only hand back.
+            complete = [name for name in complete if self._is_fit(name)]
+        if complete:
+            self._partial_next_s = now() + _PARTIAL_EVERY_S
+            self._task = asyncio.create_task(self._to_preferred(complete))
+
+    def _is_fit(self, name: str) -> bool:
+        engine = self._engine
+        is_unwell = (
+            name in self._unfit or name in engine.full_disks.followers or engine.cross_checks.clocks.is_off(name)
+        )
+        return not (is_unwell or engine.cross_checks.divergence.dispute or engine.membership.members[name].is_spare)
 
     def _hand_over_if_replaced(self) -> None:
         """Hand over if a spare is replacing this node, because a leader cannot remove its own vote."""
@@ -258,6 +285,7 @@ class Handover:
         well = [name for name in self._successors(_LACKING_MAX) if not engine.cross_checks.clocks.is_off(name)]
         is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
         fit = [name for name in well if name in preferred and name not in self._unfit]
+        fit = [name for name in fit if not engine.membership.history.is_known_partial(name)]
         if not is_calm or not fit:
             self._healthy_since_s = max(self._healthy_since_s, now())
         elif now() - self._healthy_since_s >= _HEALTHY_MIN_S:

@@ -30,6 +30,7 @@ from raftpay.raft.configurations import (
     without_member,
     without_vote,
 )
+from raftpay.raft.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.log import MEMBERS, RaftLog
 from raftpay.raft.membership import Membership
 from raftpay.raft.pysyncobj_state import RaftState
@@ -118,7 +119,7 @@ class MemberChanges:
         return with_member(members, name, new)
 
     def _without(self, members: Members, name: str) -> Members:
-        """Return the configuration without `name`. Raises MembershipError if no reachable majority would be left."""
+        """Return the configuration without `name`. Raises MembershipError if a majority or history would be lost."""
         if name == self._state.leader:
             raise MembershipError(f"{name} leads: hand over leadership before removing it")
         left = without_member(members, name)
@@ -127,6 +128,11 @@ class MemberChanges:
             raise MembershipError(
                 f"without {name}, {count} voters are left, of which only {reached} can be reached and have their "
                 "data: the cluster would lose its majority. Bring one of the others back first"
+            )
+        if self._membership.history.is_partial and not self._membership.history.complete_among(left):
+            raise MembershipError(
+                f"{name} may have the last copy of some history: none of the other members that can be reached has "
+                "all of it yet. Wait until `raftpay status` shows that one has"
             )
         return left
 
@@ -188,10 +194,19 @@ class MemberChanges:
                 continue
             if member.is_spare and not members[member.replaces].is_spare:
                 return with_replacement_begun(members, old=member.replaces, new=name)
-            if not members[member.replaces].is_voter:
+            # The old member is a copy of the history until the new one has fetched all of it.
+            if not members[member.replaces].is_voter and self._has_history(name):
                 with contextlib.suppress(MembershipError):  # If too few voters are reachable, a later tick tries again.
                     return self._without(members, member.replaces)
         return None
+
+    def _has_history(self, name: str) -> bool:
+        membership = self._membership
+        if name == self._state.leader:
+            return not membership.history.is_partial
+        return membership.command_version < PARTIAL_HISTORY_VERSION or membership.history.has_up_to(
+            name, membership.index
+        )
 
     def _is_fit_to_vote(self, name: str) -> bool:
         membership = self._membership

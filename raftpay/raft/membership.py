@@ -17,6 +17,7 @@ import msgspec
 from raftpay.errors import DiskFullError
 from raftpay.raft import configurations
 from raftpay.raft.configurations import SPARES_VERSION, Members, voters
+from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
@@ -70,6 +71,7 @@ class Membership:
         self._name = options.name
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
+        self.history = HistoryCopies()
         self.hellos: dict[str, Hello] = {}
         # The peers that have an open connection to this node.
         self.heard: set[str] = set()
@@ -154,6 +156,7 @@ class Membership:
         before = self.hellos.get(hello.sender)
         self.hellos[hello.sender] = hello
         self.heard.add(hello.sender)
+        self.history.forget(hello.sender)
         self.watermarks.met(hello)
         self._count()
         return before is not None and before.incarnation != hello.incarnation

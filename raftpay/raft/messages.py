@@ -211,6 +211,9 @@ class Ping(Struct, frozen=True, array_like=True, tag=20):
 
     sent_us: Count
     health: HealthStats
+    # The last entry that the sender has applied, or 0 while it lacks some of its history (history_copies.py). It is
+    # None from earlier releases, which vote only when they have all history.
+    history_index: Count | None = None
 
 
 class Pong(Struct, frozen=True, array_like=True, tag=21):

@@ -119,7 +119,8 @@ class RaftNode:
             clock_ns=self._parts.clock_ns,
         )
         self.timeouts, self.spares, self.gate = self._engine.timeouts, self._engine.spares, self._engine.gate
-        self.zone_of = self._engine.membership.zone_of
+        self.zone_of, self.history = self._engine.membership.zone_of, self._engine.membership.history
+        self.history.applied_index = lambda: self.applied_index
         step_aside_policy = StepAsidePolicy(options.name, options.step_aside_s)
         self.health = HealthMonitor(
             options.heartbeat_s / 4,
@@ -128,6 +129,7 @@ class RaftNode:
             pinged=self._pinged,
             send=self._transport.send,
             asides=step_aside_policy.told,
+            history=self._engine.membership.history,
         )
         self._driver = Driver(self._engine, journal, self._ticked, self.health.fsyncs.add)
         # This future completes with the error when the engine has stopped itself.
@@ -150,6 +152,7 @@ class RaftNode:
             self.files,
             members=lambda index: self._engine.log.members_at(index),
             install=lambda info, become: self._engine.install(info, become),
+            is_voter=lambda: self.is_voter,
             cluster_id=self.options.cluster_id,
         )
 

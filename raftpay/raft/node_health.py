@@ -21,6 +21,7 @@ from math import ceil, inf
 from statistics import fmean, median_low
 from typing import Final
 
+from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.host import RaftHost
 from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
 from raftpay.raft.timing import now
@@ -73,9 +74,11 @@ class HealthMonitor:
         pinged: Callable[[], list[str]],
         send: Callable[[str, Message], None],
         asides: Callable[[float], tuple[float | None, bool]],
+        history: HistoryCopies,
     ) -> None:
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
         self._pinged, self._send, self._asides = pinged, send, asides
+        self.history = history
         # This node's statistics for the last second.
         self.own = HealthStats()
         # Each of these is called once a second, after the statistics and timings have been updated.
@@ -126,7 +129,7 @@ class HealthMonitor:
         self._ping_count += 1
         if self._ping_count % PINGS_PER_SECOND == 0:
             self._end_second()
-        ping = Ping(int(now() * 1e6), self.own)
+        ping = Ping(int(now() * 1e6), self.own, self.history.own_index)
         for peer in self._pinged():
             self._send(peer, ping)
 
@@ -135,6 +138,7 @@ class HealthMonitor:
         if isinstance(message, Ping):
             self._send(peer, Pong(message.sent_us))
             self._reported[peer] = now_s, message.health
+            self.history.note(peer, message.history_index)
         # Ignore implausible times: the pong may answer a ping from before a restart, with another clock.
         elif 0 < (took_s := now_s - message.sent_us / 1e6) < ANSWERS_KEPT * PING_EVERY_S:
             self._answers.setdefault(peer, deque(maxlen=ANSWERS_KEPT)).append((now_s, took_s))

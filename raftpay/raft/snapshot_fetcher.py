@@ -3,6 +3,10 @@
 The leader offers a snapshot with each heartbeat. The follower downloads it, reads which history files it lists, and
 downloads the missing ones from any peer. Downloads resume after reconnects and restarts. When nothing is missing, the
 state is built from the snapshot, and the engine decides whether to install it.
+
+If the snapshot names summaries of its history, these are enough for a new or wiped node. It fetches the rows while it
+already runs (replica/history_fetcher.py). A voter that has merely fallen behind fetches the new segments first. The
+snapshot replaces its log, which may be one of only two copies of entries that it has acknowledged.
 """
 
 import logging
@@ -26,6 +30,8 @@ from raftpay.storage.snapshots import (
     SnapshotStore,
     StateFile,
     first_to_fetch,
+    has_summaries,
+    is_segment_file,
     part_name,
     snapshot_name,
 )
@@ -70,6 +76,7 @@ class SnapshotFetcher:
     files: FileTransfers
     run: Callable[[Steps, StepsDone], None]
     install: Install
+    is_voter: Callable[[], bool]
     leader: str = ""
     # The offer that is being fetched from `leader`, or None.
     offer: SnapshotOffer | None = None
@@ -204,7 +211,7 @@ class SnapshotFetcher:
 
         if not _is_snapshot(file.name):
             self.verifying.add(part)
-            self.run(chain(self.store.receive_file(part, file), self.machine.take_in(waits=False)), done)
+            self.run(chain(self.store.receive_file(part, file), self.machine.take_in(file.name)), done)
 
     def _note_disk_full(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
@@ -252,9 +259,13 @@ class SnapshotFetcher:
     ) -> Steps:
         part = part_name(offer.digest)
         yield from self.store.lacking(part, lacking)
+        named = self.store.header_of(part).files
+        is_lazy = has_summaries(named) and not self.is_voter()
+        is_postponed = is_segment_file if is_lazy else self.machine.is_fetching
+        lacking[:] = [file for file in lacking if not is_postponed(file.name)]
         if not lacking:
             # Register the history files first, because a restart relies on them once the snapshot is in place.
-            yield from self.machine.take_in()
+            yield from self.machine.take_in_all(named, is_lazy=is_lazy)
             yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
             yield from self._load(written, loaded)
 

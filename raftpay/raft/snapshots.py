@@ -77,7 +77,8 @@ def write_snapshot(
 class Snapshotter:
     """Takes snapshots when they are due, and replaces those that turn out to be corrupt.
 
-    `members` returns the encoded configuration at a log index, or None. `install` is passed to `SnapshotFetcher`.
+    `members` returns the encoded configuration at a log index, or None. `install` and `is_voter` are passed to
+    `SnapshotFetcher`.
     """
 
     def __init__(
@@ -87,13 +88,14 @@ class Snapshotter:
         *,
         members: Callable[[int], bytes | None],
         install: Install,
+        is_voter: Callable[[], bool],
         cluster_id: str,
     ) -> None:
         self.store, self.options = parts.store, parts.options
         self._machine, self._run = parts.machine, parts.background.run
         self._members, self._cluster = members, cluster_hash(cluster_id)
         self.compaction = Compaction(files.journal, parts.store, parts.options)
-        self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install)
+        self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install, is_voter)
         files.on_damaged.append(self.doubt)
         self.is_writing = False
         # After a snapshot failed on a full disk, the log must grow to this size before the next attempt.

@@ -5,7 +5,8 @@ A leader decides from what it has seen in its own term, by its monotonic clock. 
 2. All other voters are responsive, because the cluster has one more voter during the replacement.
 3. No operator has paused automatic replacements.
 4. The spare has kept up with the log for a minute, because commits will have to wait for it.
-5. The spare has reached the backup target. Otherwise it could not acknowledge writes as a leader.
+5. The spare has reached the backup target. Otherwise it could not acknowledge writes as a leader. It also has all
+   history, because the voter that it replaces may never return.
 6. No zone gains a majority of the voters.
 7. The spare and the other voters have answered just now. If one had died a moment ago, the change would stop payments.
 """
@@ -68,6 +69,7 @@ class SparePolicy:
                 problems.append(f"{name} was replaced by {member.replaced.by}, and does not answer")
             elif self._checked_s - since_s >= min(_REPORT_AFTER_S, self._after_s):
                 why = "has not seen the backup target" if name in self._current_since_s else "lags behind the log"
+                why = "is still fetching history" if self._membership.history.is_known_partial(name) else why
                 problems.append(f"{name} {'does not answer' if is_silent else why}")
             else:
                 continue
@@ -93,7 +95,9 @@ class SparePolicy:
         self._unusable_since_s = {
             name: self._unusable_since_s.get(name, now_s)
             for name in self._spares()
-            if name not in self._current_since_s or not self._host.has_peer_seen_target(name)
+            if name not in self._current_since_s
+            or not self._host.has_peer_seen_target(name)
+            or self._membership.history.is_known_partial(name)
         }
         decided = self._decide(self._membership.members)
         self.outlook = decided if isinstance(decided, str) else ""
@@ -146,6 +150,8 @@ class SparePolicy:
             return f"has not kept up with the log for the last {self._current_min_s:g} s"
         if not self._host.has_peer_seen_target(spare):
             return "has not seen the backup target"
+        if self._membership.history.is_known_partial(spare):
+            return "is still fetching history"
         if self._gives_majority(spare, gone, others):
             return f"would give the zone {self._membership.zone_of(spare)} a majority"
         return ""

@@ -57,8 +57,19 @@ class StateMachine(EntryConsumer, Protocol):
         """Return a frozen copy of the current state. This blocks the event loop for some milliseconds."""
         ...
 
-    def take_in(self, *, waits: bool = True) -> Steps:
-        """Register the history files fetched from peers, off the event loop. `waits=False` may leave some for later."""
+    def take_in(self, arrived: str) -> Steps:
+        """Start to register the history file `arrived`, which was fetched from a peer, off the event loop."""
+        ...
+
+    def take_in_all(self, named: Sequence[StateFile], *, is_lazy: bool) -> Steps:
+        """Register the history of a snapshot that names these files, off the event loop and before `load`.
+
+        With `is_lazy`, only the summaries of the segments are on disk. The machine fetches the rows later.
+        """
+        ...
+
+    def is_fetching(self, name: str) -> bool:
+        """Return whether this file belongs to a segment that the machine already knows, and is fetching by itself."""
         ...
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:

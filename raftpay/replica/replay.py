@@ -31,8 +31,8 @@ from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
-from raftpay.storage.snapshots import LIST_SUFFIX, SnapshotStore, expand_file_lists
-from raftpay.storage.table_files import check_table, is_table_file
+from raftpay.storage.snapshots import SnapshotStore, expand_file_lists, is_segment_file
+from raftpay.storage.table_files import check_table
 
 _READ_BYTES: Final = 4 << 20
 
@@ -190,7 +190,7 @@ def _different_files(archive: Archive, snapshots: SnapshotStore) -> Iterator[str
         if info is None:
             continue
         listed = {file.name for file, _ in expand_file_lists(archive.disk, info.header.files)}
-        listed = {name for name in listed if not name.endswith(LIST_SUFFIX) and not is_table_file(name)}
+        listed = {name for name in listed if is_segment_file(name)}
         count = len(segments_in(listed))
         sealed = {file.name for header in archive.sealed.headers[:count] for file in header.files}
         yield from (f"{info.name} lists {name}, which is not sealed here" for name in sorted(listed - sealed))

@@ -17,14 +17,16 @@ from raftpay.errors import DiskFullError, EntryFailedError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Ledger
-from raftpay.ledger.slices import DiskJob
+from raftpay.ledger.slices import DiskJob, HistoryWait
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.raft.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.host import RaftHost
 from raftpay.raft.log import restore_state_machine
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.state_machine import RETRY_S, SnapshotOptions, SnapshotParts
 from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, record_failure, try_read_failure
+from raftpay.replica.history_fetcher import HistoryFetcher
 from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.replica.sealer import Sealer
 from raftpay.replica.state_machine import LedgerStateMachine
@@ -34,17 +36,18 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.marker_files import check_not_diverged, mark_if_diverged
 from raftpay.storage.overlay import SpillDisk
-from raftpay.storage.snapshots import SnapshotStore
+from raftpay.storage.snapshots import LIST_SUFFIX, SnapshotStore, StateFile, has_summaries, is_segment_file
 
 
 class JobRunner:
     """Runs the disk reads of queries and commands (ledger/slices.py) in a thread, off the event loop.
 
-    `runner` must not be shared with background work, or a read could wait until a whole segment is sealed.
+    `runner` must not be shared with background work, or a read could wait until a whole segment is sealed. A wait for
+    missing history takes no thread, and is passed to `fetcher`.
     """
 
-    def __init__(self, runner: StepRunner) -> None:
-        self._runner = runner
+    def __init__(self, runner: StepRunner, fetcher: HistoryFetcher) -> None:
+        self._runner, self._fetcher = runner, fetcher
         self.count = 0
 
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
@@ -55,7 +58,10 @@ class JobRunner:
             then()
 
         self.count += 1
-        self._runner.submit(job.steps, done)
+        if isinstance(job, HistoryWait):
+            self._fetcher.wait(job, then)
+        else:
+            self._runner.submit(job.steps, done)
 
     async def stop(self) -> None:
         await asyncio.to_thread(self._runner.stop)
@@ -65,6 +71,12 @@ class JobRunner:
 _SCANNED_SEGMENTS_MAX: Final = 4
 
 logger = logging.getLogger("raftpay.node")
+
+
+def _needs_history_first(files: list[StateFile]) -> bool:
+    return not has_summaries(files) and any(
+        is_segment_file(one.name) or one.name.endswith(LIST_SUFFIX) for one in files
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,18 +103,20 @@ class ReplicaParts:
     raft: type[RaftNode] = RaftNode
     steps: StepRunnerFactory = StepThread
     scrubber: Callable[[ScrubConfig, ScrubParts, Callable[[], int]], Scrubber] = Scrubber
+    fetcher: Callable[[Archive, RaftNode, BackgroundWorker], HistoryFetcher] = HistoryFetcher
 
 
 class Replica:
     """Owns the ledger and the open files of one data directory.
 
-    `raft`, `background`, `scrubber`, `sealer` and `jobs` exist only after `join` has been called.
+    `raft`, `background`, `scrubber`, `sealer`, `fetcher` and `jobs` exist only after `join` has been called.
     """
 
     raft: RaftNode
     background: BackgroundWorker
     scrubber: Scrubber
     sealer: Sealer
+    fetcher: HistoryFetcher
     jobs: JobRunner
 
     def __init__(self, disk: Disk, options: ReplicaOptions, parts: ReplicaParts) -> None:
@@ -178,7 +192,10 @@ class Replica:
         self.scrubber = self._parts.scrubber(self._options.scrub, parts_scrubbed, parts.clock_ns)
         assert raft.snapshots is not None
         self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time, raft.snapshots.note_shrunk)
-        self.jobs = JobRunner(self._parts.steps(loop))
+        self.fetcher = self._parts.fetcher(self.archive, raft, self.background)
+        self.fetcher.on_complete.append(self._history_completed)
+        self.jobs = JobRunner(self._parts.steps(loop), self.fetcher)
+        raft.health.on_second.append(self._check_summaries)
         self.machine.join(self)
         self.machine.on_applied.append(self.sealer.look)
         self.ledger.on_progress.append(raft.keep_alive)
@@ -195,13 +212,42 @@ class Replica:
         return self.sealer.try_pause(self.raft.pause_applying)
 
     def run_disk_job(self, job: DiskJob) -> None:
+        if isinstance(job, HistoryWait):
+            self.fetcher.applying_waits = job
         self.jobs.run(job, self.raft.pause_applying())
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
         self.raft.cross_checks.divergence.record_sample(index, digest, turns)
 
     def note_snapshot_loaded(self) -> None:
+        self.fetcher.note_snapshot_loaded()
         self.sealer.maintain_indexes()
+
+    def allows_partial_history(self) -> bool:
+        return self.raft.command_version >= PARTIAL_HISTORY_VERSION
+
+    # ---- partial history
+
+    def _history_completed(self) -> None:
+        self.sealer.maintain_indexes()
+        newest, current = self.snapshots.newest, self.archive.state_files
+        named = [] if newest is None else [file for file in newest.header.files if is_segment_file(file.name)]
+        lists = [] if newest is None else [file for file in newest.header.files if file.name.endswith(LIST_SUFFIX)]
+        if not all(map(self.archive.has, named)) or not set(lists) <= set(current):
+            # Some files came from another release, with other bytes than the snapshot says.
+            self._want_snapshot()
+
+    def _check_summaries(self) -> None:
+        """Take a snapshot early if it is the first with summaries, because refills and restores are slow without."""
+        self.fetcher.look()
+        newest = self.snapshots.newest
+        is_without = newest is not None and _needs_history_first(newest.header.files)
+        if is_without and self.allows_partial_history() and self.archive.summaries.covering(self.archive.segments):
+            self._want_snapshot()
+
+    def _want_snapshot(self) -> None:
+        assert self.raft.snapshots is not None
+        self.raft.snapshots.is_wanted = True
 
     # ---- failures
 
@@ -238,6 +284,7 @@ class Replica:
             self._pause = asyncio.get_running_loop().call_later(PAUSE_S, self.raft.pause_applying())
         await self.raft.start(host)
         self.scrubber.start()
+        self.fetcher.look()
         self._write_spilled()
         self.sealer.maintain_indexes()
 
@@ -246,6 +293,7 @@ class Replica:
         if self._pause is not None:
             self._pause.cancel()
         self.scrubber.stop()
+        self.fetcher.stop()
         await self.raft.stop()
         await self.background.stop()
         if self._retry is not None:

@@ -106,9 +106,10 @@ def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[Scrub
     yield from snapshots
     yield from [TableItem(parts, file) for file in parts.snapshots.table_files().values()]
     for number in segments:
-        yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
+        if number not in archive.sealed.missing:
+            yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
         yield from [DerivedItem(parts, name) for name in archive.derived_of(number)]
-    yield from [DerivedItem(parts, run.name) for index in archive.indexes for run in index.runs]
+    yield from [DerivedItem(parts, name) for name in archive.other_derived]
 
 
 def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.errors import CorruptionError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
@@ -118,15 +118,18 @@ class Sealer:
         self.maintain_indexes()
 
     def maintain_indexes(self) -> None:
-        """Build, merge and repair the indexes as long as they need work, taking turns with other background work."""
+        """Build, merge and repair the indexes and summaries while they need it, in turns with other work."""
         for index in self._archive.indexes:
             if not self._is_indexing and index.has_work:
                 self._is_indexing = True
                 self._background.run(index.work(), self._indexing_done)
+        if not self._is_indexing and self._archive.summaries.has_work:
+            self._is_indexing = True
+            self._background.run(self._archive.summaries.work(self._archive.segments), self._indexing_done)
 
     def _indexing_done(self, error: StorageError | None) -> None:
         self._is_indexing = False
-        if isinstance(error, DiskFullError | CorruptionError):
+        if isinstance(error, DiskFullError | CorruptionError | HistoryMissingError):
             log_line(logger, logging.WARNING, "work on the index is put off", error=without_advice(error))
         elif error is not None:
             raise error

@@ -13,6 +13,7 @@ import msgspec
 
 from raftpay.errors import CorruptionError, FormatVersionError
 from raftpay.history.archive import Archive
+from raftpay.history.chain import number_in
 from raftpay.ledger import Ledger, Results
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import DiskJob, Slices
@@ -25,7 +26,7 @@ from raftpay.ledger.types import (
 )
 from raftpay.replica.backup_mode import MODE_KEY, synchronous_term
 from raftpay.replica.epochs import Epoch, advance
-from raftpay.storage.snapshots import StateFile
+from raftpay.storage.snapshots import StateFile, has_summaries, is_segment_file
 
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
@@ -81,7 +82,7 @@ class MachineHost(Protocol):
         """Pause applying entries if history not yet written to disk takes too much memory. Return whether paused."""
 
     def run_disk_job(self, job: DiskJob) -> None:
-        """Run `job`, a disk read that the next entry needs, in the background. Pause applying until it is done."""
+        """Run `job`, which gets rows that the next entry needs, in the background. Pause applying until it is done."""
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
         """Report a digest of one part of the ledger after entry `index`, to be compared with the other nodes'.
@@ -91,6 +92,9 @@ class MachineHost(Protocol):
 
     def note_snapshot_loaded(self) -> None:
         """Tell the node that a snapshot has just replaced the ledger's state."""
+
+    def allows_partial_history(self) -> bool:
+        """Return whether the cluster has left behind the releases that need all history before they load a snapshot."""
 
 
 class LedgerStateMachine:
@@ -108,6 +112,8 @@ class LedgerStateMachine:
         # Each of these is called after every command.
         self.on_applied: list[Callable[[], None]] = []
         self._host: MachineHost | None = None
+        # Outside a node, set this to make snapshots name the summaries of a complete history. A node asks its host.
+        self.names_summaries = False
         # The latest digests as (log index, digest), by which a standby checks itself against its primary. A standby
         # records the index that the entry has in the primary's log.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
@@ -187,12 +193,28 @@ class LedgerStateMachine:
 
     def snapshot(self) -> "ReplicaSnapshot":
         """Return the state after the last applied entry. It can be serialised while later entries are applied."""
-        files = () if self._archive is None else self._archive.state_files
-        return ReplicaSnapshot(self._ledger.snapshot(), self.epoch, files)
+        return ReplicaSnapshot(self._ledger.snapshot(), self.epoch, self.history_files())
 
-    def take_in(self, *, waits: bool = True) -> Iterator[None]:
-        """Register the history files fetched from peers. Call this before `load`; it may run off the event loop."""
-        return iter(()) if self._archive is None else self._archive.take_in_fetched(waits=waits)
+    def history_files(self) -> Sequence[StateFile]:
+        """Return the files of sealed history that a snapshot would name now."""
+        if (archive := self._archive) is None:
+            return ()
+        is_allowed = self.names_summaries if self._host is None else self._host.allows_partial_history()
+        return archive.summarised_files if is_allowed or archive.is_partial else archive.state_files
+
+    def take_in(self, arrived: str) -> Iterator[None]:
+        """Start to register a history file that was fetched from a peer. This may run off the event loop."""
+        return self._archive.take_in(arrived) if self._archive is not None and is_segment_file(arrived) else iter(())
+
+    def take_in_all(self, named: Sequence[StateFile], *, is_lazy: bool) -> Iterator[None]:
+        """Register the history of a snapshot that names these files, before `load`. It may run off the event loop."""
+        if self._archive is not None and not is_lazy:
+            yield from self._archive.take_in()
+        if self._archive is not None and has_summaries(named):
+            yield from self._archive.take_summaries(named)
+
+    def is_fetching(self, name: str) -> bool:
+        return self._archive is not None and is_segment_file(name) and number_in(name) in self._archive.sealed.missing
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
         """Build a new state from a snapshot's chunks. This changes nothing, and may run off the event loop.

@@ -125,11 +125,12 @@ class DataWatch:
                 self._lost[file.name] = file
 
     def _check_sealed(self) -> None:
-        headers = self._replica.archive.sealed.headers
+        sealed = self._replica.archive.sealed
+        headers = sealed.headers
         first = self._next_segment if self._next_segment < len(headers) else 0
         self._next_segment = first + _SEGMENTS_PER_CHECK
         for header in headers[first : self._next_segment]:
-            for file in header.files:
+            for file in () if header.manifest.number in sealed.missing else header.files:
                 if self._is_here(file.name, file.size_bytes):
                     self._forget(file.name)
                 else:

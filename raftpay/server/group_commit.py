@@ -15,6 +15,7 @@ from raftpay.ledger import AuditEvent
 from raftpay.replica.replica import Replica
 from raftpay.server.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, RefusalSender
 from raftpay.server.expiry_sweeper import ExpirySweeper
+from raftpay.server.history_gate import HistoryGate
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.proposer import CommandProposer
 from raftpay.server.protection import HostPort
@@ -117,6 +118,7 @@ class GroupCommit:
         self._is_lone_caller = False
         self._is_closed = False
         self._drained: asyncio.Future[None] | None = None
+        self._history_gate = HistoryGate(replica, config.limits, self._enqueue)
         self._raft.on_role_change.append(self._on_role_change)
         replica.sealer.on_behind.append(self._pause)
 
@@ -151,6 +153,12 @@ class GroupCommit:
 
         With `is_single`, which is for an operator's action, the answer is [timestamp, result].
         """
+        if self._history_gate.is_needed:
+            self._history_gate.submit(call, request, is_single=is_single)
+        else:
+            self._enqueue(call, request, is_single)
+
+    def _enqueue(self, call: Call, request: CheckedRequest, is_single: bool) -> None:
         if self._is_closed:
             call.refuse(UNAVAILABLE, STOPPING)
             return
@@ -251,6 +259,7 @@ class GroupCommit:
 
     def _on_role_change(self, _role: str) -> None:
         self.sweeper.cancel()
+        self._history_gate.refuse_all(UNAVAILABLE, "the leader has changed; nothing was written, try again")
         self._flush()
 
     def _on_throttle_timer(self) -> None:
@@ -272,6 +281,7 @@ class GroupCommit:
     def close(self) -> None:
         """Refuse new requests from now on. Requests that were already accepted are still processed."""
         self._is_closed = True
+        self._history_gate.refuse_all(UNAVAILABLE, STOPPING)
         self.sweeper.close()
 
     async def drain(self, timeout_s: float) -> bool:
@@ -289,6 +299,7 @@ class GroupCommit:
         """Cancel all timers, and refuse every call that has no answer yet."""
         self.sweeper.cancel()
         self.deadlines.cancel()
+        self._history_gate.refuse_all(UNAVAILABLE, STOPPING)
         for timer in (self._pause_timer, self._throttle_timer):
             if timer is not None:
                 timer.cancel()

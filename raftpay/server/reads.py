@@ -19,9 +19,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftpay.config import LimitsConfig
-from raftpay.errors import RaftError, StorageError
+from raftpay.errors import HistoryMissingError, RaftError, StorageError
 from raftpay.lease_clock import LeaseClock
-from raftpay.ledger.slices import DiskJob, RunJob
+from raftpay.ledger.slices import DiskJob, HistoryWait, RunJob
 from raftpay.log import log_line
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection, RefusalSender
 from raftpay.wire.fair_share import FairShare
@@ -41,6 +41,9 @@ _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
 # At most this many of a caller's queries with more than LIGHT_ROWS_MAX rows run at the same time.
 HEAVY_MAX: Final = 4
+# The queries of a connection wait this long in all for missing history. Its other queries, and the payments of a
+# limited caller, wait behind them.
+HISTORY_WAIT_S: Final = 0.25
 _DONE: Final = object()
 
 
@@ -59,6 +62,8 @@ class QueryScheduler:
         self._ready: dict[str, deque[CallerConnection]] = {}
         # For each caller, the connections whose next query may load many rows. Only the first HEAVY_MAX of them run.
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
+        # For each connection whose queries have met missing history, the time until which they may wait for it.
+        self._history_until_s: dict[CallerConnection, float] = {}
         self._is_due = False
         self.counts, self.sizes = FairShare(), FairShare()
         # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
@@ -101,7 +106,7 @@ class QueryScheduler:
                 self.update_counts(call, -1)
                 if call.is_open:
                     call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        for table in (self._queues, self._ready, self._heavy):
+        for table in (self._queues, self._ready, self._heavy, self._history_until_s):
             table.clear()
 
     def _answer_some(self) -> None:
@@ -114,6 +119,9 @@ class QueryScheduler:
             step = self._run_step(*queue[0][:2])
             if step is _DONE:
                 self._finish(queue)
+            elif isinstance(step, HistoryWait):
+                step.until_s = self._history_until_s.setdefault(connection, self._loop.time() + HISTORY_WAIT_S)
+                self._run_job(step, partial(self._make_ready, name, connection))
             elif isinstance(step, DiskJob):
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
@@ -140,6 +148,7 @@ class QueryScheduler:
             self._start(queue[0])
         else:
             del self._queues[call.connection]
+            self._history_until_s.pop(call.connection, None)
 
     def _run_step(self, call: Call, steps: Iterator[DiskJob | None]) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
@@ -150,6 +159,10 @@ class QueryScheduler:
             return _DONE
 
     def _fail_query(self, call: Call, error: Exception) -> None:
+        if isinstance(error, HistoryMissingError):
+            if call.is_open:
+                call.refuse(UNAVAILABLE, f"{error}. Ask another node, or try again")
+            return
         if isinstance(error, StorageError):
             log_line(logger, logging.ERROR, "query failed: corrupt data", error=str(error))
         else:

@@ -88,7 +88,7 @@ class Service:
     ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         raft, self._machine = replica.raft, replica.machine
-        self._host = host
+        self._host, self._fetcher = host, replica.fetcher
         mode = BackupMode(config.backup, replica, protection)
         self.lifecycle = Lifecycle(replica, protection, mode, host)
         self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
@@ -213,7 +213,8 @@ class Service:
         # Clients send an empty lookup only to find out whether there is a leader, so it is never refused here.
         if _read_of(request) == "local" or request == LookupRequest([]):
             return False
-        if why := self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier):
+        why = self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier)
+        if why := why or ("" if has_passed_barrier else self._fetcher.read_refusal()):
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 

@@ -132,8 +132,7 @@ class StatusReporter:
 
     def status(self, refusal: str = "") -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.cross_checks.clocks.offsets_ns()
-        leader, tls = raft.leader, raft.options.tls
-        machine, state = self._machine, self._lifecycle.state
+        leader, tls, machine, state = raft.leader, raft.options.tls, self._machine, self._lifecycle.state
         # Report a leader as ready if it only waits for the synchronous backup, so that its reason for refusing is seen.
         is_held = raft.role == "leader" and raft.gate.is_holding and (bool(refusal) or state is LedgerState.CLOSED)
         return NodeStatus(
@@ -195,6 +194,7 @@ class StatusReporter:
             replacement=raft.spares.outlook if raft.is_ready else "",
             is_synchronous=bool(machine.synchronous_term if machine.epoch.is_open else machine.origin_synchronous_term),
             synchronous_waits_for_upgrade=self._lifecycle.mode.waits_for_upgrade,
+            history=self._replica.fetcher.info,
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

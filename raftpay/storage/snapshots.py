@@ -43,6 +43,8 @@ from raftpay.storage.table_files import (
 )
 
 LIST_SUFFIX: Final = ".list"
+SUMMARY_SUFFIX: Final = ".summary"
+_SEGMENT_SUFFIXES: Final = ("-transfers.parquet", "-accounts.parquet", "-failed.parquet")
 
 
 class StateFile(msgspec.Struct, frozen=True, array_like=True):
@@ -88,6 +90,16 @@ def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[
                 is_here = False
         yield file, is_here
         yield from listed if is_here else ()
+
+
+def is_segment_file(name: str) -> bool:
+    """Return whether the file has rows of sealed history. A node can run before it has these, but needs all others."""
+    return name.endswith(_SEGMENT_SUFFIXES)
+
+
+def has_summaries(files: Iterable[StateFile]) -> bool:
+    """Return whether a snapshot with these files describes its segments, so that it can be loaded without them."""
+    return any(file.name.endswith(SUMMARY_SUFFIX) for file in files)
 
 
 def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
@@ -235,6 +247,17 @@ class SnapshotStore:
         yield from write_file(self.disk, name, _blocks(header, chunks))
         yield from self._verify(name, written)
 
+    def header_of(self, part: str) -> SnapshotHeader:
+        """Return the header of a fetched snapshot. If that is invalid, remove the file and raise CorruptionError."""
+        file = self.disk.open(part)
+        try:
+            return _read_header(file, part, self.cluster)[0]
+        except CorruptionError:
+            self.disk.remove(part)
+            raise
+        finally:
+            file.close()
+
     def lacking(self, part: str, files: list[StateFile]) -> Steps:
         """Append to `files` the files that the fetched snapshot `part` needs and that are not on this disk.
 
@@ -242,14 +265,7 @@ class SnapshotStore:
         fetched. A damaged table file counts as missing. If `part` is not a valid snapshot, it is removed and
         CorruptionError is raised.
         """
-        file = self.disk.open(part)
-        try:
-            header, _ = _read_header(file, part, self.cluster)
-        except CorruptionError:
-            self.disk.remove(part)
-            raise
-        finally:
-            file.close()
+        header = self.header_of(part)
         yield
         lacking = {file.digest: file for file, is_here in expand_file_lists(self.disk, header.files) if not is_here}
         for table in header.table_files:

@@ -80,7 +80,7 @@ def test_nodes_agree_on_the_digest_whatever_their_files_are() -> None:
     sealed(other, rows)
 
     assert names(one) == names(other)
-    assert [name.split("-")[0] for name in names(one)] == ["00000000"] * 3 + ["00000001"] * 2 + ["00000002"] * 2
+    assert [name.split("-")[0] for name in names(one)] == ["00000000"] * 4 + ["00000001"] * 3 + ["00000002"] * 3
     # The key of the id index is the node's own.
     runs = [name for name in one.list("index") if name.endswith(".run")]
     assert all(read_whole(one, f"index/{name}") != read_whole(other, f"index/{name}") for name in runs)
@@ -310,7 +310,7 @@ def test_a_fetched_file_that_is_corrupt_before_it_counts_is_missing_again() -> N
         follower.create(file.name).pwrite(read_whole(leader, file.name)[:-1], 0)
 
     with pytest.raises(CorruptionError):
-        run(archive.take_in_fetched())
+        run(archive.take_in())
 
     assert [file for file in whole.files if follower.exists(file.name)] == archive.files
 

@@ -20,6 +20,8 @@ pytestmark = pytest.mark.medium
 
 ROWS = segments(8, *[30] * 8)
 IDS = {id_ for segment in ROWS for id_ in segment.cells.ids[:] + segment.failed if id_}
+# Any name will do, because the first call lists the folder.
+ARRIVED = "archive/any"
 
 
 @pytest.fixture
@@ -58,8 +60,8 @@ def test_each_segment_is_read_once_and_by_another_thread(wiped, monkeypatch):
         return read(*arguments)
 
     monkeypatch.setattr(ChainReader, "segment", watched)
-    run(wiped.take_in(waits=False))
-    run(wiped.take_in(waits=False))
+    run(wiped.take_in(ARRIVED))
+    run(wiped.take_in(ARRIVED))
     assert wiped.segments == 0
     may_read.set()
     run(wiped.take_in())
@@ -81,7 +83,7 @@ def test_a_threads_error_is_raised_and_ends_the_work_until_the_next_call(wiped, 
         patched.setattr(derivation, step, fail)
         patched.setattr(derivation, "_WAITING_MAX", 2)
         with pytest.raises(DiskFullError):
-            run(wiped.take_in(waits=False))
+            run(wiped.take_in(ARRIVED))
     assert (wiped.segments, deriving_threads()) == (0, [])
     assert len(tried) <= 3
     run(wiped.take_in())
@@ -95,16 +97,16 @@ def test_a_segment_with_other_rows_is_refused_and_can_be_fetched_again(wiped, tm
     files[4].write_bytes(files[4].read_bytes().replace(changed, b"x" * len(changed)))
 
     with pytest.raises(CorruptionError):
-        run(wiped.take_in_fetched())
+        run(wiped.take_in())
     assert wiped.segments == 4
     shutil.copytree(tmp_path / "leader/archive", tmp_path / "wiped/archive", dirs_exist_ok=True)
-    run(wiped.take_in_fetched())
+    run(wiped.take_in())
 
     assert_whole(wiped)
 
 
 def test_the_log_may_overtake_a_fetch(wiped):
-    run(wiped.take_in(waits=False))
+    run(wiped.take_in(ARRIVED))
 
     for segment in ROWS[:3]:
         run(wiped.seal(segment))

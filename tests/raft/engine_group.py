@@ -127,8 +127,14 @@ class ListMachine:
     def snapshot(self) -> ListImage:
         return ListImage(self._applied)
 
-    def take_in(self, *, waits=True) -> Steps:
+    def take_in(self, arrived) -> Steps:
         return iter(())
+
+    def take_in_all(self, named, *, is_lazy) -> Steps:
+        return iter(())
+
+    def is_fetching(self, name) -> bool:
+        return False
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
         loaded = [msgspec.msgpack.decode(chunk, type=tuple[int, bytes]) for chunk in chunks]
@@ -275,6 +281,7 @@ class Lab:
             files,
             members=lambda index: self.members[name].engine.log.members_at(index),
             install=lambda info, become: self.members[name].engine.install(info, become),
+            is_voter=lambda: self.members[name].engine.membership.counts_self,
             cluster_id=CLUSTER,
         )
 

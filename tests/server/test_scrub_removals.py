@@ -45,6 +45,7 @@ class Desk:
             self.files,
             members=lambda _index: None,
             install=lambda _info, _become: False,
+            is_voter=lambda: True,
             cluster_id=CLUSTER,
         )
         archive = Archive.open(self.disk, CLUSTER, PlainStore())

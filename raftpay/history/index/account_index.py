@@ -90,7 +90,7 @@ class AccountSegmentIndex(RunSet):
         task, span = super()._next_task(fan_in), range(self.segments, self.segments + self.width)
         if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task
-        return span, self._add(span)
+        return None if self._sealed.missing.among(span) else (span, self._add(span))
 
     def _add(self, span: range) -> Steps:
         head, entries = yield from self._content(span)

@@ -16,6 +16,8 @@ from raftpay.history.chain import Manifest
 from raftpay.history.files import try_open_derived
 from raftpay.history.index.lookup_format import LookupHeader
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent, PagedFile
+from raftpay.history.missing import KnownSegment, MissingSegments
+from raftpay.history.summaries import SegmentOutline
 from raftpay.storage.disk import Disk
 from raftpay.storage.snapshots import StateFile
 
@@ -90,6 +92,8 @@ class SealedSegments:
 
     def __init__(self) -> None:
         self.headers = SegmentSummaries()
+        # The segments whose rows have not been fetched yet. Readers must not keep this, because it may be replaced.
+        self.missing = MissingSegments({})
         self._columns = tuple(array("q") for _ in range(6))
         # One value per segment:
         # - `firsts`, `ends`: its rows are [first, end).
@@ -102,13 +106,25 @@ class SealedSegments:
         return len(self.headers)
 
     def append(self, header: LookupHeader) -> None:
+        self._append_cells(header)
+        self.headers.encoded.append(_encoded(header.manifest, header.files))
+
+    def append_known(self, segments: Sequence[KnownSegment]) -> None:
+        """Add segments that are known from summaries. They all become visible at the same moment."""
+        for segment in segments:
+            self._append_cells(segment.outline)
+        self.headers.encoded += [_encoded(segment.outline.manifest, segment.files) for segment in segments]
+
+    def _append_cells(self, header: LookupHeader | SegmentOutline) -> None:
         manifest = header.manifest
         rows, time_end = manifest.rows, max(header.time_max, self.time_ends[-1] if self.time_ends else 0)
         base = rows.first + manifest.failed.first
         cells = (rows.first, rows.last, base, manifest.accounts.last, header.time_min, time_end)
         for column, cell in zip(self._columns, cells, strict=True):
             column.append(cell)
-        self.headers.encoded.append(_encoded(manifest, header.files))
+
+    def manifest(self, number: int) -> Manifest:
+        return self.headers[number].manifest
 
     def replace_files(self, manifest: Manifest, files: list[StateFile]) -> None:
         self.headers.encoded[manifest.number] = _encoded(manifest, files)
@@ -129,6 +145,10 @@ class SealedSegments:
     def segment_of_row(self, row: int) -> int:
         """Return the number of the segment that contains a row, or 0 for a row before the first segment."""
         return max(0, bisect_right(self.firsts, row, hi=len(self)) - 1)
+
+    def segments_of_rows(self, first: int, end: int) -> range:
+        """Return the numbers of the segments that contain the rows [first, end)."""
+        return range(self.segment_of_row(first), self.segment_of_row(end - 1) + 1)
 
     def first_until(self, time: int) -> int:
         """Return the first segment with a row at or after `time`, or the number of segments if there is none."""

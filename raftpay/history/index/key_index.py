@@ -59,7 +59,10 @@ ReadSegment = Callable[[int], tuple[SegmentColumns, Manifest]]
 
 
 class KeyIndex(RunSet):
-    """An index from keys, such as ids and references, to sealed rows. It covers every segment of the archive."""
+    """An index from keys, such as ids and references, to sealed rows. It covers every segment that is on disk.
+
+    Segments may be added in any order, because a partial archive gets its newest ones first (missing.py).
+    """
 
     prefix = IDS
     # The index files of this many newest segments are not merged. After a restart, the node replays the log entries of
@@ -205,14 +208,30 @@ class KeyIndex(RunSet):
         yield from ()
         return segment_run(self.hasher, *self._source(span[0]))
 
-    def add(self, segment: SegmentColumns, manifest: Manifest) -> Steps:
-        """Index the next segment, and advance the pending merges. After a DiskFullError, call it again."""
-        assert manifest.number == self.segments
+    def _append(self) -> None:
+        runs = [*self.runs, *map(self._run, self._waiting.values())]
+        self._waiting.clear()
+        self._use(sorted(runs, key=lambda run: run.head.first))
+
+    def covers(self, number: int) -> bool:
+        return any(number in run.segments for run in self.runs)
+
+    def gaps(self, end: int) -> list[int]:
+        """Return the segments below `end` that no index file covers."""
+        starts, stops = [0, *(run.segments.stop for run in self.runs)], [*(run.head.first for run in self.runs), end]
+        return [number for start, stop in zip(starts, stops, strict=True) for number in range(start, min(stop, end))]
+
+    def add(self, segment: SegmentColumns, manifest: Manifest, *, is_fetched: bool = False) -> Steps:
+        """Index a segment, and advance the pending merges. After a DiskFullError, call it again.
+
+        With `is_fetched`, many more segments are about to follow, so files are merged as in `take`.
+        """
+        assert not self.covers(manifest.number)
         head, entries = segment_run(self.hasher, segment, manifest)
         yield
         yield from publish_run(self._disk, run_name(range(head.first, head.last + 1)), head, entries)
         del entries
-        yield from self._added(head, self.fan_in)
+        yield from self._added(head, self.fan_in**2 if is_fetched else self.fan_in)
 
     def take(self, manifest: Manifest) -> Generator[None, None, bool]:
         """Add the next segment's index file if a background thread has already written it. Return whether it had.
@@ -220,7 +239,7 @@ class KeyIndex(RunSet):
         This happens while catching up, so it saves work by merging 16 files at once instead of 4. Later calls of `work`
         merge what is left.
         """
-        span = range(self.segments, self.segments + 1)
+        span = range(manifest.number, manifest.number + 1)
         head = self._head(span)
         if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
             return False

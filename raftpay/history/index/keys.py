@@ -37,8 +37,8 @@ from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, RowQuery
 
 MASK: Final = 2**64 - 1
 OTHER_KEYS: Final = 1 << 63
-_UUID_LENGTH: Final = 36
-_UUID_VERSION_PLACE: Final = 14
+UUID_LENGTH: Final = 36
+UUID_VERSION_PLACE: Final = 14
 _PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
 
 Fingerprints = NDArray[np.uint64]
@@ -124,13 +124,13 @@ def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", 
 # ---- Bounds: the smallest and the largest id in an index file
 
 
-def _family(id_: bytes) -> int:
-    return 0 if len(id_) == _UUID_LENGTH and id_[_UUID_VERSION_PLACE] == ord("7") else len(id_)
+def family_of(id_: bytes) -> int:
+    return 0 if len(id_) == UUID_LENGTH and id_[UUID_VERSION_PLACE] == ord("7") else len(id_)
 
 
 def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
     ids = (data[start:end] for start, end in pairwise((0, *ends)) if start < end)
-    return widest({_family(id_): (id_, id_)} for id_ in ids)
+    return widest({family_of(id_): (id_, id_)} for id_ in ids)
 
 
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
@@ -148,7 +148,7 @@ def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds:
     found = array("q")
     for place in range(len(ends)) if places is None else places:
         id_ = data[ends[place - 1] if place else 0 : ends[place]]
-        known = bounds.get(_family(id_))
+        known = bounds.get(family_of(id_))
         if known is not None and known[0] <= id_ <= known[1]:
             found.append(place)
     return found

@@ -49,7 +49,7 @@ class RunSet(ABC):
 
     def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
         self._disk, self._read_cache = disk, read_cache
-        # The index's files, oldest first. Together they cover the segments from number 0 on, without a gap.
+        # The index's files, oldest first. They cover the segments from number 0 on. Only the key index may have gaps.
         self.runs: tuple[IndexRun, ...] = ()
         # The names of the index files that must be rebuilt.
         self.damaged: set[str] = set()

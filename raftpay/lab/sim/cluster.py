@@ -131,7 +131,7 @@ class SimCluster:
     # ---- checks at the end of a run
 
     def is_caught_up(self) -> bool:
-        """Return whether every member with an intact disk is a voter or spare and has applied all commits."""
+        """Return whether every member with an intact disk is a voter or spare, with all commits and history."""
         return (
             not self.faults.is_busy
             and not self._is_replacing()
@@ -141,6 +141,7 @@ class SimCluster:
                     member.process is not None
                     and member.process.is_open
                     and member.process.raft.applied_index == self.world.invariants.commit_max
+                    and not member.process.replica.archive.is_partial
                     and (member.process.raft.is_voter or member.process.raft.is_spare)
                 )
                 for member in self.present()

@@ -25,6 +25,10 @@ SWARM_KINDS_MAX: Final = 5
 VOLUMES_SHARE: Final = 0.35
 # In this fraction of runs, nodes are slowed down for longer than a burst of faults lasts.
 SICKNESS_SHARE: Final = 0.4
+# A run that seals history has one more wipe in each of these periods. They are numbered from _FIRST_REFILL on, so that
+# the run's other faults keep their numbers.
+REFILLS_S: Final = ((1.5, 3.0), (3.0, 5.0), (5.0, 8.0))
+_FIRST_REFILL: Final = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,3 +92,12 @@ def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float,
             whom = rng.choice(["leader", "leader", "any"])
             faults.append(Fault(len(faults), at_s, slow_nodes.KIND, whom, lasts_s, rng.getrandbits(48)))
     return faults
+
+
+def draw_refills(seed: int, *, first_s: float) -> list[Fault]:
+    """Draw short outages after which a node comes back with an empty disk, at times when there is history to fetch."""
+    rng = random.Random(f"refills {seed}")
+    return [
+        Fault(number, first_s + rng.uniform(*times_s), "wipe", "any", 0.05, rng.getrandbits(48))
+        for number, times_s in enumerate(REFILLS_S, _FIRST_REFILL)
+    ]

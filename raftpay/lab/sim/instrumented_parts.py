@@ -122,6 +122,10 @@ class WatchedRaft(RaftNode):
     def watch_asides(self, on_step_aside: Callable[[], None]) -> None:
         self._handover.on_step_aside.append(on_step_aside)
 
+    def keep_leading_without_history(self) -> None:
+        """Never hand over to a node with complete history, as if none could be reached."""
+        self._handover._partial_next_s = float("inf")
+
     def _successors(self, lacking_max: int) -> list[str]:
         return [self.successor()] if self.successor() else super()._successors(lacking_max)
 

@@ -47,7 +47,8 @@ class MembershipChanger:
     def may_lose(self, name: str) -> bool:
         """Return whether a majority of intact disks would remain if this node's disk were lost now as well."""
         self.remounted -= {member.name for member in self._members if _is_led(member)}
-        unsound = {member.name for member in self._members if not member.is_sound} | self.remounted | {name}
+        unsound = {member.name for member in self._members if not member.is_sound or member.lacks_history}
+        unsound |= self.remounted | {name}
         known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
         if not any(known.values()):
             return False

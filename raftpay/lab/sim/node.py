@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, StorageError
+from raftpay.history.missing import is_partial
 from raftpay.lab.sim import clocks
 from raftpay.lab.sim.backup_scenario import BackupSite
 from raftpay.lab.sim.disk import PowerLossError, SimDelays, SimDisk
@@ -27,6 +28,7 @@ from raftpay.lab.sim.linearizability import RequestHistory, record_requests
 from raftpay.lab.sim.message_checks import CHECKED_MESSAGES, MessageChecker, TimingChecker
 from raftpay.lab.sim.network import Network, SimLinks
 from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine, WatchedReplica
+from raftpay.lab.sim.partial_history import WatchedFetcher
 from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.lab.sim.runtime import SimScheduler, SimSteps, SimSyncs, ThreadHost
 from raftpay.lab.sim.scrub_checks import WatchedScrubbing
@@ -76,6 +78,7 @@ class SimWorld:
     settings: SimSettings
     site: BackupSite
     layout: SpareLayout = field(default_factory=SpareLayout)
+    nodes: list["SimNode"] = field(default_factory=list)
 
 
 class SimNode:
@@ -83,6 +86,7 @@ class SimNode:
 
     def __init__(self, world: SimWorld, name: str, seed: int, *, is_absent: bool = False) -> None:
         self.world, self.name = world, name
+        world.nodes.append(self)
         self.disk = self._new_disk(seed)
         self.process: SimProcess | None = None
         # The shortest and the longest duration of an fsync on this disk.
@@ -184,7 +188,18 @@ class SimNode:
             raft=WatchedRaft,
             steps=lambda _loop: SimSteps(self._host(process)),
             scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._is_whole),
+            fetcher=partial(
+                WatchedFetcher,
+                invariants=invariants,
+                rng=random.Random(f"{self.name} {self.starts} {self.world.schedule.now_s}"),
+                make_leader=partial(self._ask_to_lead, process),
+            ),
         )
+
+    def _ask_to_lead(self, process: SimProcess) -> None:
+        for member in self.world.nodes:
+            if member is not self and member.name == process.raft.leader:
+                self.world.schedule.after(0.0, member.hand_over, self.name)
 
     def _host(self, process: SimProcess) -> ThreadHost:
         return ThreadHost(self.world.schedule, self.world.rng, process.loop, partial(self.after_iteration, process))
@@ -398,6 +413,11 @@ class SimNode:
     def is_sound(self) -> bool:
         """Return whether the node's disk and memory are intact, with no pending fault about to damage them."""
         return not (self.is_damaged or self.is_threatened or self.is_corrupt or self.altered_row is not None)
+
+    @property
+    def lacks_history(self) -> bool:
+        """Return whether the node has loaded a snapshot, and has not fetched all of its sealed history yet."""
+        return is_partial(self.disk)
 
     @property
     def is_scrubbed(self) -> bool:

@@ -20,7 +20,7 @@ from raftpay.lab.sim.backup_checks import BackupHealthChecker, RestoreTrial
 from raftpay.lab.sim.backup_scenario import BackupScenario, SimBackup, draw_scenario
 from raftpay.lab.sim.cluster import SimCluster
 from raftpay.lab.sim.failover import SimStandby
-from raftpay.lab.sim.fault_plan import Fault, draw_fault_plan
+from raftpay.lab.sim.fault_plan import Fault, draw_fault_plan, draw_refills
 from raftpay.lab.sim.faults import KINDS
 from raftpay.lab.sim.invariants import RaftInvariants
 from raftpay.lab.sim.linearizability import RequestHistory
@@ -29,7 +29,7 @@ from raftpay.lab.sim.network import Network
 from raftpay.lab.sim.node import SimWorld, leader_of
 from raftpay.lab.sim.request_generators import AdminGenerator
 from raftpay.lab.sim.runtime import SimScheduler
-from raftpay.lab.sim.settings import SimSettings, SpareLayout, client_address, first_number
+from raftpay.lab.sim.settings import SEALED, SimSettings, SpareLayout, client_address, first_number
 from raftpay.lab.sim.sockets import Sockets
 from raftpay.lab.sim.trace import RunCounts, SimTrace, ViolationError
 from raftpay.lab.sim.workload import Workload
@@ -176,6 +176,8 @@ class Simulation:
         self.planned = draw_fault_plan(self._fault_rng, run.kinds, first_s=first_s, last_s=FAULTS_MAX_S)
         self.standby.draw_faults(run.kinds, number=len(self.planned), last_s=FAULTS_MAX_S)
         self.planned += spares.outages(run.seed, self.cluster.world.layout, run.kinds, first_s=first_s)
+        if "wipe" in run.kinds and self.cluster.world.settings.replica.sizes.segment_entries == SEALED.segment_entries:
+            self.planned += draw_refills(run.seed, first_s=first_s)
         if run.only is not None:
             for planned in (self.planned, self.standby.planned):
                 planned[:] = [fault for fault in planned if fault.number in run.only]

@@ -49,6 +49,11 @@ class RunCounts(msgspec.Struct):
     asides: int = 0
     # The number of times that a spare replaced a dead voter.
     replacements: int = 0
+    # The number of times that a node became a voter, or started as one, while it lacked history. The next two fields
+    # count how often a log entry, and a write or a query, had to wait for a segment.
+    partial_voters: int = 0
+    entries_awaiting_history: int = 0
+    requests_awaiting_history: int = 0
 
     def add(self, other: Self) -> None:
         for name in self.__struct_fields__:

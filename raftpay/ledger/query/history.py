@@ -206,6 +206,37 @@ class RowHistory:
             transfers.prefetched.update((one.id, one) for one in level if one.id not in transfers.rows)
         return old
 
+    def rehearse(
+        self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()
+    ) -> Slices[None]:
+        """Read what `prefetch` would read for the same arguments, but keep nothing. Commands may be applied meanwhile.
+
+        So the caller learns from the waits that this yields whether a command needs history that the node lacks.
+        """
+        transfers = self._tables.transfers
+        ids = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
+        if not (ids := [*dict.fromkeys([*ids, *refunded_ids, *reversed_ids])]):
+            return
+        named = {row.id: row for row in filter(None, (yield from self.lookup(ids)))}
+        rows, level = [*named.values()], [*filter(None, map(named.get, refunded_ids))]
+        for note in filter(None, map(named.get, dict.fromkeys(reversed_ids))):
+            if note.flags == NOTE:
+                legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
+                rows, level = rows + legs, level + legs
+        rows += (yield from self.last_successors(rows)).values()
+        refunded = list[LedgerRow]()
+        for _ in range(LEVELS_MAX):
+            refunded += level
+            if not (targets := [*dict.fromkeys(one.target_id for one in level if one.flags & REVERSAL)]):
+                break
+            level = [*filter(None, (yield from self.lookup(targets)))]
+        old = [row for row in (*rows, *refunded) if row.row < transfers.firsts[0]]
+        yield from self.statuses([row for row in old if row.flags & PENDING])
+        reversals = yield from self.targeting([row.row for row in old if not row.flags & (PENDING | VOID | NOTE)])
+        for row in dict.fromkeys(one.row for one in refunded if one.row in reversals):
+            if row not in transfers.reversed_amounts.reversed_refunds:
+                yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
+
     def _clear_prefetched(self) -> None:
         tables, transfers = self._tables, self._tables.transfers
         for id_ in self._prefetched:

@@ -253,7 +253,7 @@ def test_runs_stay_few_and_a_start_reads_no_file_for_each_segment(reads, monkeyp
     again = Archive.open(disk, "pay-1", PLAIN)
 
     assert [len(one.segments) for one in again.index.runs] == [64, 16, *[1] * 6]
-    assert len(set(reads)) == 8 + 2 * 5 + 6  # runs, lists and their catalogs, the segments after them
+    assert len(set(reads)) == 8 + 3 * 5 + 6 + 2  # runs, three files for each group, the later segments, their summaries
     assert again.files == archive.files
     ids = [*filter(None, maker.state.ids)]
     assert run_slices(SealedFiles(again).find(ids)).keys() == set(ids)

@@ -21,7 +21,11 @@ def test_refusals_for_the_quota_break_no_promise(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(ClientHistory, "by_error", watched)
 
-    outcomes = [simulate(SimPlan(seed)) for seed in range(20_000, 20_003)]
+    # Few runs reach the quota, and which ones do changes with the code.
+    for seed in range(20_000, 20_040):
+        outcome = simulate(SimPlan(seed))
+        assert (outcome.violation, outcome.what) == ("", "")
+        if "quota" in codes:
+            break
 
-    assert [(outcome.violation, outcome.what) for outcome in outcomes if outcome.violation] == []
     assert "quota" in codes

@@ -1,0 +1,72 @@
+"""Writes and loads the two files that describe each full group of segments, so that no work grows with their number.
+
+A snapshot names a group's *list* instead of its Parquet files. A start reads its *catalog* (index/catalog.py) instead
+of its lookup files.
+"""
+
+from collections.abc import Iterable
+
+from raftpay.errors import CorruptionError
+from raftpay.history.chain import catalog_name, is_catalog, list_name, number_in
+from raftpay.history.files import publish, sha256, state_file
+from raftpay.history.index.catalog import Catalog, SealedSegments, read_catalog
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, encode_list
+
+
+class GroupFiles:
+    """The lists and catalogs of one archive, in which a group has `size` segments."""
+
+    def __init__(self, disk: Disk, sealed: SealedSegments, size: int) -> None:
+        self._disk, self._sealed, self._size = disk, sealed, size
+        # The lists of the first groups. It is replaced and never changed, because other threads read it.
+        self.lists: tuple[StateFile, ...] = ()
+
+    def load_catalogs(self, names: Iterable[str], genesis: bytes) -> None:
+        """Add to the archive the segments of the catalogs among `names`, as far as these continue the hash chain."""
+        for name in sorted(filter(is_catalog, names), key=number_in):
+            catalog = read_catalog(self._disk, name)
+            if catalog is not None and self._continues(catalog, genesis):
+                self._sealed.extend(catalog)
+                self.lists = (*self.lists, catalog.listed)
+
+    def _continues(self, catalog: Catalog, genesis: bytes) -> bool:
+        """Return whether the catalog describes the next segments of the hash chain, and the files on this disk.
+
+        An intact copy of the catalog's file list shows that this node wrote those very files.
+        """
+        is_next = catalog.manifest(0).previous == (self._sealed.manifest(-1).digest if self._sealed else genesis)
+        return is_next and len(catalog.summaries) == self._size and self._is_here(catalog.listed)
+
+    def load_lists(self, named: Iterable[StateFile]) -> None:
+        """Use the lists that a snapshot names, as they are on this disk."""
+        self.lists = tuple(state_file(self._disk, file.name) for file in named if file.name.endswith(LIST_SUFFIX))
+
+    def write(self) -> Steps:
+        """Write the list and the catalog of each full group, unless they exist."""
+        sealed = self._sealed
+        while (end := (len(self.lists) + 1) * self._size) <= len(sealed):
+            part = slice(end - self._size, end)
+            group = sealed.headers[part]
+            data, last = encode_list([file for header in group for file in header.files]), group[-1].manifest
+            file = StateFile(list_name(last), len(data), sha256(data))
+            if not self._is_here(file):
+                yield from publish(self._disk, file.name, [data])
+            # A start trusts a catalog without looking for its segments, so write none while any is missing.
+            catalog = sealed.catalog(part, file)
+            if not sealed.missing and read_catalog(self._disk, catalog_name(last)) != catalog:
+                yield from publish(self._disk, catalog_name(last), catalog.encode())
+            self.lists = (*self.lists, file)
+            yield
+
+    def rewrite(self, number: int) -> Steps:
+        """Write the files of the group that has the segment `number` again, and those of all later groups."""
+        self.lists = self.lists[: number // self._size]
+        yield from self.write()
+
+    def _is_here(self, file: StateFile) -> bool:
+        try:
+            return self._disk.exists(file.name) and state_file(self._disk, file.name) == file
+        except CorruptionError:
+            return False

@@ -1,0 +1,177 @@
+"""Keeps track of the segments that an archive knows from summary files (summaries.py), but whose rows it lacks.
+
+Such an archive is *partial*, and its data directory has the file `archive/missing.list`. That file names the summaries
+and the files of the segments, as a snapshot does. It is removed when the last segment has arrived. Which segments have
+arrived is not stored: they are those that the index of ids covers, because indexing is the last step.
+
+A read first asks `MissingSegments` which of the missing segments could change its answer, and waits for those.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftpay.errors import CorruptionError, DamagedFileError
+from raftpay.history.chain import FOLDER, number_in
+from raftpay.history.files import publish
+from raftpay.history.index.id_ranges import IdRange, RangeUnion, SortableId, is_any_within, sortable
+from raftpay.history.index.keys import Bounds, PackedKeys, places_within, widest
+from raftpay.history.summaries import SegmentOutline, decode_outline, decode_summary
+from raftpay.storage.atomic_files import read_whole
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+from raftpay.storage.snapshots import (
+    LIST_SUFFIX,
+    SUMMARY_SUFFIX,
+    StateFile,
+    decode_list,
+    encode_list,
+    is_segment_file,
+)
+
+MARKER: Final = f"{FOLDER}/missing{LIST_SUFFIX}"
+# A read asks for at most this many segments at a time, the newest first.
+ASKED_MAX: Final = 4
+# A search for the segments that may have an id skips this many at once.
+_BLOCK_SEGMENTS: Final = 256
+
+
+def is_partial(disk: Disk) -> bool:
+    """Return whether the data directory still lacks some of its ledger's history."""
+    return disk.exists(MARKER)
+
+
+def mark_partial(disk: Disk, files: Sequence[StateFile]) -> Steps:
+    """Record that the segments among a snapshot's `files` may be missing. Its lists and summaries must be on disk."""
+    yield from publish(disk, MARKER, [encode_list([file for file in files if _is_of_history(file.name)])])
+
+
+def _is_of_history(name: str) -> bool:
+    return is_segment_file(name) or name.endswith((LIST_SUFFIX, SUMMARY_SUFFIX))
+
+
+def read_marker(disk: Disk) -> list[StateFile]:
+    """Return the files that `mark_partial` has recorded. Raises CorruptionError."""
+    return decode_list(MARKER, read_whole(disk, MARKER))
+
+
+class KnownSegment(NamedTuple):
+    """A segment as a snapshot describes it: its outline, both decoded and as stored, and its files."""
+
+    outline: SegmentOutline
+    encoded: bytes
+    files: list[StateFile]
+
+
+def known_segments(disk: Disk, named: Sequence[StateFile], genesis: bytes) -> list[KnownSegment]:
+    """Return what is known of every segment, given the files that a snapshot names.
+
+    Raises CorruptionError if a list or a summary is missing or damaged, or if they do not describe one hash chain. It
+    is a DamagedFileError if a certain file is at fault.
+    """
+    files: dict[int, list[StateFile]] = {}
+    for file in named:
+        for one in decode_list(file.name, _read(disk, file.name)) if file.name.endswith(LIST_SUFFIX) else [file]:
+            if is_segment_file(one.name):
+                files.setdefault(number_in(one.name), []).append(one)
+    found, previous = list[KnownSegment](), genesis
+    for name in (file.name for file in named if file.name.endswith(SUMMARY_SUFFIX)):
+        try:
+            outlines = decode_summary(name, _read(disk, name))
+        except CorruptionError as error:
+            raise DamagedFileError(name, str(error)) from error
+        for encoded in outlines:
+            outline, own = decode_outline(encoded), files.pop(len(found), [])
+            manifest = outline.manifest
+            is_next = (manifest.number, manifest.previous) == (len(found), previous)
+            if not is_next or manifest.file_names != sorted(file.name for file in own):
+                raise DamagedFileError(name, f"{name}: does not continue the history at segment {len(found)}")
+            found.append(KnownSegment(outline, encoded, own))
+            previous = manifest.digest
+    if files:
+        raise CorruptionError(f"no summary describes segment {min(files)} of the history")
+    return found
+
+
+def _read(disk: Disk, name: str) -> bytes:
+    if not disk.exists(name):
+        raise DamagedFileError(name, f"{name} is missing")
+    return read_whole(disk, name)
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    """The ranges of ids of some segments, the newest first, and the union of these ranges."""
+
+    segments: list[tuple[int, list[IdRange]]]
+    union: RangeUnion
+
+
+class MissingSegments:
+    """The segments that an archive lacks, and what they may contain. One thread removes some while others ask.
+
+    A segment is removed only after it has become readable, so a caller must ask here before it reads.
+    """
+
+    def __init__(self, outlines: Mapping[int, SegmentOutline]) -> None:
+        numbers = sorted(outlines, reverse=True)
+        self._count = len(numbers)
+        # By segment number: 1 if it is missing, and the range of rows that its rows refer to.
+        self._flags = bytearray(numbers[0] + 1 if numbers else 0)
+        self._targets = np.zeros((2, len(self._flags)), np.int64)
+        for number, outline in outlines.items():
+            self._flags[number] = 1
+            self._targets[:, number] = outline.target_first, outline.target_end
+        self._blocks: list[_Block] = []
+        for first in range(0, len(numbers), _BLOCK_SEGMENTS):
+            some = [(number, outlines[number].ids) for number in numbers[first : first + _BLOCK_SEGMENTS]]
+            self._blocks.append(_Block(some, RangeUnion(one for _, ranges in some for one in ranges)))
+        self._union = RangeUnion(one for block in self._blocks for one in block.union.ranges)
+        self._bounds: Bounds = widest({family: (least, greatest)} for family, least, greatest in self._union.ranges)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __contains__(self, number: int) -> bool:
+        return 0 <= number < len(self._flags) and self._flags[number] == 1
+
+    def remove(self, number: int) -> None:
+        assert number in self, f"segment {number} is not missing"
+        self._flags[number] = 0
+        self._count -= 1
+
+    def newest_first(self, numbers: range) -> Iterator[int]:
+        """Yield the missing segments within the ascending range `numbers`."""
+        end = numbers.stop
+        while (end := self._flags.rfind(1, numbers.start, end)) >= 0:
+            yield end
+
+    def among(self, numbers: range) -> list[int]:
+        """Return the newest few missing segments within the ascending range `numbers`."""
+        return [*islice(self.newest_first(numbers), ASKED_MAX)]
+
+    def targeting(self, rows: Sequence[int], numbers: range) -> list[int]:
+        """Return the newest few missing segments within `numbers` that may post, void, expire or reverse the rows."""
+        if self._flags.find(1, numbers.start, numbers.stop) < 0:
+            return []
+        part, wanted = slice(numbers.start, numbers.stop), np.sort(np.asarray(rows, np.int64))
+        firsts, ends = wanted.searchsorted(self._targets[:, part])
+        places = np.flatnonzero((firsts < ends) & np.frombuffer(self._flags[part], np.bool_))
+        return [numbers.start + int(place) for place in places[::-1][:ASKED_MAX]]
+
+    def suspects(self, ids: Sequence[str]) -> list[str]:
+        """Return those `ids` that may be in a missing segment. For ids that rise, this is as fast as the index."""
+        places = places_within(PackedKeys.of(ids), None, self._bounds) if self._count else ()
+        return [id_ for place in places if sortable(id_ := ids[place]) in self._union]
+
+    def with_ids(self, ids: Iterable[str]) -> list[int]:
+        """Return the newest few missing segments that may have one of the ids."""
+        return [*islice(self._with_ids(sorted(map(sortable, ids))), ASKED_MAX)]
+
+    def _with_ids(self, ids: Sequence[SortableId]) -> Iterator[int]:
+        for block in self._blocks if ids else ():
+            if self._flags.find(1, block.segments[-1][0], block.segments[0][0] + 1) >= 0 and block.union.has_any(ids):
+                yield from (one for one, ranges in block.segments if one in self and is_any_within(ids, ranges))

@@ -1,0 +1,200 @@
+"""Writes and reads *summary files*, which tell a node enough about segments to run before it has their rows.
+
+Each segment has one summary file. It also covers earlier segments of the same group, as in a Fenwick tree: the file of
+the sixth segment covers two, that of the eighth covers eight, and that of the last the whole group. So one file for
+each full group and at most eight more describe all history, and a snapshot names only those.
+
+A summary follows from the segment's rows alone. So its file has the same bytes on every node, and never changes. The
+segments that an earlier release sealed have none at first, and get theirs in the background.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from crc32c import crc32c
+
+from raftpay.errors import CorruptionError
+from raftpay.history.chain import Manifest, number_in, summary_name
+from raftpay.history.columns import SegmentColumns
+from raftpay.history.files import publish, sha256
+from raftpay.history.index.id_ranges import IdRange, ranges_of
+from raftpay.history.index.keys import PackedKeys
+from raftpay.ledger.row import TARGETED
+from raftpay.storage.atomic_files import read_whole
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+from raftpay.storage.snapshots import SUMMARY_SUFFIX, StateFile
+
+_START: Final = b"raftpayO\1\0\0\0"
+_CRC_BYTES: Final = 4
+
+
+class SegmentOutline(msgspec.Struct, frozen=True, array_like=True):
+    """What a summary file says about one segment."""
+
+    manifest: Manifest
+    # The earliest and the latest time of the rows. The minimum exceeds the maximum if there are no rows.
+    time_min: int
+    time_max: int
+    # Every id in the segment, also that of a refused transfer, lies within one of these ranges.
+    ids: list[IdRange]
+    # Every row that a row of this segment posts, voids, expires or reverses lies in [target_first, target_end).
+    target_first: int
+    target_end: int
+
+
+decode_outline: Final = msgspec.msgpack.Decoder(SegmentOutline).decode
+_decode_outlines: Final = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+def outline_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
+    """Return the encoded `SegmentOutline` of a segment."""
+    numbers = segment.transfers.numbers
+    times, targets = numbers["timestamp"], numbers["link"][numbers["flags"] & TARGETED != 0]
+    outline = SegmentOutline(
+        manifest,
+        *((int(times.min()), int(times.max())) if len(times) else (1, 0)),
+        ranges_of(PackedKeys.of(segment.ids)),
+        *((int(targets.min()), int(targets.max()) + 1) if len(targets) else (0, 0)),
+    )
+    # Copy the result to free unused memory: msgspec may return it in a larger buffer than it needs.
+    return bytes(memoryview(msgspec.msgpack.encode(outline)))
+
+
+def encode_summary(outlines: list[bytes]) -> bytes:
+    body = msgspec.msgpack.encode(outlines)
+    return _START + crc32c(body).to_bytes(_CRC_BYTES, "little") + body
+
+
+def decode_summary(name: str, data: bytes) -> list[bytes]:
+    """Return the encoded outlines in a summary file. Raises CorruptionError if it is damaged or has another name."""
+    crc, body = data[len(_START) : len(_START) + _CRC_BYTES], data[len(_START) + _CRC_BYTES :]
+    if not data.startswith(_START) or crc32c(body).to_bytes(_CRC_BYTES, "little") != crc:
+        raise CorruptionError(f"{name}: not a summary of segments, or its crc is wrong")
+    with suppress(msgspec.DecodeError):
+        if (outlines := _decode_outlines(body)) and summary_name(decode_outline(outlines[-1]).manifest) == name:
+            return outlines
+    raise CorruptionError(f"{name}: not the summary of the segments that its name says")
+
+
+class SummaryFiles:
+    """The summary files of one archive. One thread changes them, and any other may call `covering`.
+
+    A group has `group_segments` segments. `manifest_of` returns a segment's manifest, and `read` reads a segment.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        group_segments: int,
+        manifest_of: Callable[[int], Manifest],
+        read: Callable[[int], tuple[SegmentColumns, Manifest]],
+    ) -> None:
+        self._disk, self._group_segments, self._manifest_of, self._read = disk, group_segments, manifest_of, read
+        # The encoded outline of each segment by its number, as far as it is known.
+        self.outlines: dict[int, bytes] = {}
+        # The segments whose summary file has yet to be written.
+        self._unwritten: set[int] = set()
+        # The descriptions of the files that `covering` has returned, by the number of their last segment.
+        self._described: dict[int, StateFile] = {}
+        # True after a failure, until `retry_deferred` is called.
+        self._is_deferred = False
+
+    def _span(self, number: int) -> range:
+        """Return the segments that the summary file of segment `number` covers."""
+        place = number % self._group_segments + 1
+        return range(number + 1 - (place if place == self._group_segments else place & -place), number + 1)
+
+    def _content(self, number: int) -> bytes:
+        return encode_summary([self.outlines[one] for one in self._span(number)])
+
+    def load(self, names: Iterable[str], segments: int, is_missing: Callable[[int], bool]) -> None:
+        """Read the outlines of the first `segments` segments from the files among `names`. Skip damaged files.
+
+        Missing segments get their own files when they arrive.
+        """
+        numbers = {number_in(name) for name in names if name.endswith(SUMMARY_SUFFIX)}
+        unwritten = {number for number in range(segments) if number not in numbers and not is_missing(number)}
+        number = segments - 1
+        while number >= 0:
+            span = self._span(number)
+            if number not in unwritten and not self._try_load(span):
+                unwritten.add(number)
+            number -= 1 if number in unwritten else len(span)
+        self._unwritten = unwritten
+
+    def _try_load(self, span: range) -> bool:
+        name = summary_name(self._manifest_of(span[-1]))
+        try:
+            outlines = decode_summary(name, read_whole(self._disk, name)) if self._disk.exists(name) else []
+        except CorruptionError:
+            return False
+        if len(outlines) == len(span):
+            self.outlines.update(zip(span, outlines, strict=True))
+        return len(outlines) == len(span)
+
+    def take(self, outlines: list[bytes]) -> None:
+        """Learn the outlines of all segments, from fetched files that cover them."""
+        self.outlines.update(enumerate(outlines))
+        self._unwritten.difference_update(self._ends(len(outlines)))
+
+    def expect(self, number: int) -> None:
+        """Note that a segment is about to be added, so that `work` writes its summary file unless `add` does."""
+        self._unwritten.add(number)
+
+    def add(self, number: int, outline: bytes) -> Steps:
+        """Write the summary file of a segment. If it covers others whose outlines are unknown, leave it to `work`."""
+        self.outlines[number] = outline
+        if number in self._unwritten and all(one in self.outlines for one in self._span(number)):
+            yield from publish(self._disk, summary_name(decode_outline(outline).manifest), [self._content(number)])
+            self._unwritten.discard(number)
+
+    def is_written(self, manifest: Manifest, *, is_missing: bool) -> bool:
+        """Return whether a segment's summary file should be on disk. Of the missing segments, only a few have one."""
+        return self._disk.exists(summary_name(manifest)) if is_missing else manifest.number not in self._unwritten
+
+    def rewrite(self, number: int) -> Steps:
+        """Replace the damaged summary file of a segment."""
+        yield from publish(self._disk, summary_name(self._manifest_of(number)), [self._content(number)])
+
+    def covering(self, segments: int) -> list[StateFile]:
+        """Return the files that cover the first `segments` segments, oldest first, or [] if one is not written yet."""
+        numbers = [*self._ends(segments)][::-1]
+        if any(number in self._unwritten for number in numbers):
+            return []
+        self._described = {number: self._described.get(number) or self._describe(number) for number in numbers}
+        return [*self._described.values()]
+
+    def _ends(self, segments: int) -> Iterator[int]:
+        while segments:
+            yield segments - 1
+            segments = self._span(segments - 1).start
+
+    def _describe(self, number: int) -> StateFile:
+        data = self._content(number)
+        return StateFile(summary_name(self._manifest_of(number)), len(data), sha256(data))
+
+    # ---- Writing the files that are still to be written
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._unwritten) and not self._is_deferred
+
+    def retry_deferred(self) -> None:
+        self._is_deferred = False
+
+    def work(self, segments: int) -> Steps:
+        """Write the oldest unwritten file, if it is among the first `segments`, reading its segment if necessary.
+
+        Raises DiskFullError, and CorruptionError for a corrupt segment. Then `has_work` is false for the time being.
+        """
+        self._is_deferred = True
+        if (number := min(self._unwritten, default=segments)) >= segments:
+            return
+        number = next(one for one in self._span(number) if one not in self.outlines or one == number)
+        outline = self.outlines.get(number) or outline_of(*self._read(number))
+        yield
+        yield from self.add(number, outline)
+        self._is_deferred = False

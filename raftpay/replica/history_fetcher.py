@@ -1,0 +1,317 @@
+"""Fetches the segments of history that a running node lacks (history/missing.py), from its peers or other sources.
+
+The newest segments come first, because they are needed most. A segment that a request waits for goes ahead of all
+others. Each is downloaded into memory, and then verified against the hash chain, stored and indexed by the background
+worker. So a kill loses at most the segments in memory, and any source that has the same rows will do.
+
+While payments arrive, the fetcher leaves the background worker idle half of the time, so that sealing keeps up.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from raftpay.errors import CorruptionError, DiskFullError, HistoryMissingError, StorageError
+from raftpay.history.archive import Archive
+from raftpay.ledger.slices import HistoryWait
+from raftpay.log import log_line
+from raftpay.protocol.status import HistoryInfo
+from raftpay.raft.file_transfer import FileTransfers
+from raftpay.raft.messages import FileDamaged
+from raftpay.raft.node import RaftNode
+from raftpay.storage.background import BackgroundWorker, pause
+from raftpay.storage.journal_format import without_advice
+from raftpay.storage.snapshots import StateFile
+
+logger = logging.getLogger("raftpay.node")
+
+# This many segments are downloaded at once, and one more if a request waits for it.
+_DOWNLOADS: Final = 2
+# After a segment could not be fetched, the same download waits this long before it tries the next one.
+_RETRY_S: Final = 0.5
+# That pause is made only after this many failures in a row, because a source may lack some segments and have others.
+_FAILURES_MAX: Final = 16
+# The segments that requests have asked for stay urgent after a request has given up, but only this many.
+_WANTED_MAX: Final = 64
+_REST_S_MAX: Final = 1.0
+_LOG_EVERY_S: Final = 60.0
+
+
+class HistorySource(Protocol):
+    """A place from which the files of segments can be fetched. `name` describes it in logs and in the status."""
+
+    @property
+    def name(self) -> str: ...
+
+    async def fetch(self, file: StateFile) -> bytes:
+        """Return the file's content. Raises StorageError if the source lacks it or cannot be reached."""
+
+    def note_damaged(self, file: StateFile) -> None:
+        """Learn that this file, or another of its segment, arrived with the wrong content."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSource:
+    """Fetches files from the member called `name`."""
+
+    files: FileTransfers
+    name: str
+
+    async def fetch(self, file: StateFile) -> bytes:
+        ended: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        data = bytearray()
+
+        def take(chunk: bytes, offset: int) -> None:
+            data[offset:] = chunk
+
+        # Limit the download. Another release may encode the same rows in more bytes, but not four times as many.
+        size_max = 4 * file.size_bytes + (1 << 20)
+        download = self.files.fetch(
+            file.name, size_max, take, lambda peer: None if ended.done() else ended.set_result(peer), peers=[self.name]
+        )
+        try:
+            if await ended is None:
+                raise StorageError("it lacks the segment, or does not answer")
+        finally:
+            self.files.cancel([download])
+        return bytes(data)
+
+    def note_damaged(self, file: StateFile) -> None:
+        self.files.send(self.name, FileDamaged(file.name))
+
+
+@dataclass(slots=True)
+class _Waiter:
+    then: Callable[[], None]
+    timer: asyncio.TimerHandle | None
+
+
+class HistoryFetcher:
+    """Completes a node's partial archive, and lets reads wait for its segments. It runs on the event loop."""
+
+    def __init__(self, archive: Archive, raft: RaftNode, background: BackgroundWorker) -> None:
+        self._archive, self._raft, self._background = archive, raft, background
+        self._loop = asyncio.get_running_loop()
+        # The sources other than the peers.
+        self.sources: list[HistorySource] = []
+        # Each of these is called when the history has become complete.
+        self.on_complete: list[Callable[[], None]] = []
+        # The latest wait of the next log entry. It goes ahead of all other waits.
+        self.applying_waits: HistoryWait | None = None
+        self._waiters: dict[HistoryWait, _Waiter] = {}
+        # The segments that requests have asked for, the earliest first. The values mean nothing.
+        self._wanted: dict[int, None] = {}
+        self._in_progress: set[int] = set()
+        # The background downloads go on below this segment, and begin again at the newest when none is left there.
+        self._next = 0
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        # Only one segment that nobody waits for is given to the background worker at a time.
+        self._turn = asyncio.Lock()
+        self._rests_until_s = float("-inf")
+        # For each source, when it last failed. `_problem` says why the last segment could not be fetched, or is "".
+        self._failed_s: dict[str, float] = {}
+        self._problem, self._logged_s = "", float("-inf")
+        self._source = ""
+        self._is_stopped = False
+        raft.history.is_partial, raft.history.needed_index = archive.is_partial, raft.snapshot_index
+
+    @property
+    def info(self) -> HistoryInfo | None:
+        """Return the progress of fetching, or None if this node has all history."""
+        archive = self._archive
+        if not archive.is_partial:
+            return None
+        missing = min(len(archive.sealed.missing), archive.segments)
+        return HistoryInfo(archive.segments, missing, self._problem, self.applying_waits in self._waiters, self._source)
+
+    def read_refusal(self) -> str:
+        """Return why a read that needs the current state would wait here for an unknown time, or ""."""
+        if self.applying_waits not in self._waiters:
+            return ""
+        return f"{self._describe()}, and cannot apply the latest payments until it has more; ask another node"
+
+    def _describe(self) -> str:
+        info = self.info
+        progress = "" if info is None else f" ({info.progress} so far{f'; {info.problem}' if info.problem else ''})"
+        return f"{self._raft.options.name} is still fetching its history{progress}"
+
+    def note_snapshot_loaded(self) -> None:
+        """Start fetching what a new snapshot lacks, and stop waiting for an entry that the snapshot has replaced."""
+        # The engine counts the snapshot as applied right after this call, and the leader's commit index is no lower.
+        self._raft.history.needed_index = self._raft.leader_commit_index or 0
+        if self.applying_waits is not None:
+            self._loop.call_soon(self._end, self.applying_waits, None)
+        self.look()
+
+    def look(self) -> None:
+        """Start the downloads that are not running, if the archive is partial."""
+        self._raft.history.is_partial = self._archive.is_partial
+        if self._archive.is_partial and not self._is_stopped:
+            for place in range(_DOWNLOADS + (next(self._urgent(), None) is not None)):
+                if place not in self._tasks or self._tasks[place].done():
+                    self._tasks[place] = self._loop.create_task(self._run(place), name="fetch history")
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        for task in self._tasks.values():
+            task.cancel()
+        for waiter in self._waiters.values():
+            if waiter.timer is not None:
+                waiter.timer.cancel()
+
+    # ---- waiting
+
+    def wait(self, wait: HistoryWait, then: Callable[[], None]) -> None:
+        """Fetch the wait's segments first. Call `then` when one is here, or with `wait.error` set when time is up."""
+        self._wanted.update(dict.fromkeys(wait.segments))
+        while len(self._wanted) > _WANTED_MAX:
+            del self._wanted[next(iter(self._wanted))]
+        timer = None if wait.until_s is None else self._loop.call_at(wait.until_s, self._give_up, wait)
+        self._waiters[wait] = _Waiter(then, timer)
+        if not self._is_unmet(wait):
+            self._loop.call_soon(self._end, wait, None)
+        self.look()
+
+    def shorten(self, wait: HistoryWait, until_s: float) -> None:
+        """Give up a wait that has a time limit at this earlier time."""
+        if (waiter := self._waiters.get(wait)) is not None and waiter.timer is not None:
+            waiter.timer.cancel()
+            waiter.timer = self._loop.call_at(until_s, self._give_up, wait)
+
+    def _is_unmet(self, wait: HistoryWait) -> bool:
+        return all(number in self._archive.sealed.missing for number in wait.segments)
+
+    def _wake(self) -> None:
+        for wait in [wait for wait in self._waiters if not self._is_unmet(wait)]:
+            self._end(wait, None)
+
+    def _give_up(self, wait: HistoryWait) -> None:
+        message = f"{self._describe()}, and this request needs a part that it lacks"
+        self._end(wait, HistoryMissingError(wait.segments[0], message))
+
+    def _end(self, wait: HistoryWait, error: HistoryMissingError | None) -> None:
+        if (waiter := self._waiters.pop(wait, None)) is not None:
+            if waiter.timer is not None:
+                waiter.timer.cancel()
+            wait.is_over, wait.error = True, error
+            waiter.then()
+
+    # ---- choosing the next segment
+
+    def _is_free(self, number: int) -> bool:
+        return number in self._archive.sealed.missing and number not in self._in_progress
+
+    def _urgent(self) -> Iterator[int]:
+        first = self.applying_waits.segments if self.applying_waits is not None else []
+        return filter(self._is_free, [*first, *self._wanted])
+
+    def _next_in_order(self) -> int | None:
+        missing = self._archive.sealed.missing
+        for end in (self._next, self._archive.segments):
+            if (number := next(filter(self._is_free, missing.newest_first(range(end))), None)) is not None:
+                self._next = number
+                return number
+        return None
+
+    async def _run(self, place: int) -> None:
+        """Fetch segments until none is left. The last of the downloads takes only those that requests ask for."""
+        is_urgent, failures = place == _DOWNLOADS, 0
+        try:
+            while (number := next(self._urgent(), None) if is_urgent else self._next_in_order()) is not None:
+                self._in_progress.add(number)
+                try:
+                    is_fetched = await self._fetch(number, is_urgent=is_urgent)
+                finally:
+                    self._in_progress.discard(number)
+                self._wake()
+                failures = 0 if is_fetched else failures + 1
+                if number in self._wanted:  # Move it to the end, so that it does not block the others if it failed.
+                    self._wanted[number] = self._wanted.pop(number)
+                if failures and (is_urgent or failures >= min(_FAILURES_MAX, len(self._archive.sealed.missing))):
+                    failures = 0
+                    await pause(_RETRY_S)
+            self._wake()  # The node may have sealed the last missing segment itself.
+            if not self._in_progress and not self._archive.sealed.missing:
+                await self._finish()
+        except Exception as error:  # noqa: BLE001  This is the task's outermost frame.
+            self._raft.fail(error)
+
+    # ---- fetching
+
+    def _ranked_sources(self) -> list[HistorySource]:
+        """Return all sources, with those first that have not failed. Followers are asked before the leader."""
+        raft = self._raft
+        names = sorted(
+            raft.files.connected(), key=lambda name: (raft.history.is_known_partial(name), name == raft.leader)
+        )
+        sources = [*(PeerSource(raft.files, name) for name in names), *self.sources]
+        return sorted(sources, key=lambda source: self._failed_s.get(source.name, float("-inf")))
+
+    async def _fetch(self, number: int, *, is_urgent: bool) -> bool:
+        """Try each source in turn for a segment, and return whether the segment is here now."""
+        files, problems = self._archive.sealed.headers[number].files, list[str]()
+        # The files may be on disk already, if the node was killed before it had indexed them.
+        if all(self._archive.disk.exists(file.name) for file in files):
+            error = await self._fill(number, {}, is_urgent=is_urgent)
+            if not isinstance(error, CorruptionError):
+                return await self._settle(error)
+        for source in self._ranked_sources():
+            try:
+                contents = {file.name: await source.fetch(file) for file in files}
+            except StorageError as failure:
+                error = failure
+            else:
+                if not isinstance(error := await self._fill(number, contents, is_urgent=is_urgent), CorruptionError):
+                    self._source = source.name
+                    return await self._settle(error)
+                for file in files:
+                    source.note_damaged(file)
+            self._failed_s[source.name] = self._loop.time()
+            # Name the other sources before the peers, because their errors say more.
+            problems.insert(len(problems) * isinstance(source, PeerSource), f"{source.name}: {without_advice(error)}")
+        self._note_problem(f"segment {number} cannot be fetched: {'; '.join(problems) or 'no other node is connected'}")
+        return False
+
+    async def _fill(self, number: int, contents: Mapping[str, bytes], *, is_urgent: bool) -> StorageError | None:
+        if is_urgent or number in self._wanted:
+            return await self._background.finish(self._archive.fill(number, contents))
+        async with self._turn:
+            if not self._waiters and (rest_s := self._rests_until_s - self._loop.time()) > 0:
+                await pause(rest_s)
+            begun_s, applied_index = self._loop.time(), self._raft.applied_index
+            error = await self._background.finish(self._archive.fill(number, contents))
+            if self._raft.applied_index > applied_index:
+                self._rests_until_s = self._loop.time() + min(self._loop.time() - begun_s, _REST_S_MAX)
+            return error
+
+    async def _settle(self, error: StorageError | None) -> bool:
+        """Return whether storing succeeded. A full disk is waited out, and any other error stops the node."""
+        if isinstance(error, DiskFullError):
+            self._note_problem("the disk is full")
+            await pause(_RETRY_S)
+        elif error is not None:
+            raise error
+        else:
+            self._problem = ""
+        return error is None
+
+    def _note_problem(self, problem: str) -> None:
+        self._problem = problem
+        if self._loop.time() - self._logged_s > _LOG_EVERY_S:
+            self._logged_s = self._loop.time()
+            log_line(logger, logging.WARNING, "history cannot be fetched, will retry", error=problem)
+
+    async def _finish(self) -> None:
+        async with self._turn:
+            if not self._archive.is_partial:
+                return
+            await self._settle(await self._background.finish(self._archive.finish()))
+        if not self._archive.is_partial:
+            self._raft.history.is_partial = False
+            self._wanted.clear()
+            self._failed_s.clear()
+            log_line(logger, logging.INFO, "history is complete", segments=self._archive.segments)
+            for listener in self.on_complete:
+                listener()

@@ -1,0 +1,289 @@
+"""An archive that knows its segments only from summaries gives the answers of a complete one, and becomes one."""
+
+from contextlib import closing
+from itertools import count
+from random import Random
+
+import pytest
+from msgspec import msgpack, structs
+
+from raftpay.errors import CorruptionError, DiskFullError, HistoryMissingError, StorageError
+from raftpay.history import chain
+from raftpay.history.archive import Archive
+from raftpay.history.missing import MARKER, is_partial
+from raftpay.history.queries import SealedFiles
+from raftpay.history.summaries import decode_outline, decode_summary, encode_summary
+from raftpay.lab.sim.disk import PowerLossError, SimDisk
+from raftpay.lab.sim.instrumented_parts import WatchedArchive
+from raftpay.ledger import Ledger
+from raftpay.ledger.slices import HistoryWait, run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.storage.atomic_files import read_whole, save_durably
+from raftpay.storage.snapshots import has_summaries, is_segment_file
+from tests.history.histories import PLAIN, STORE, run
+from tests.history.test_archive import CLUSTER, segments
+from tests.history.test_queries_against_model import check_statements
+from tests.ledger.random_cards import CardMaker
+from tests.ledger.random_commands import CommandMaker
+from tests.ledger.real import Real
+from tests.ledger.side_by_side import SideBySide
+
+ROWS = segments(5, *[12] * 10)
+IDS = [id_ for segment in ROWS for id_ in segment.cells.ids[:] + segment.failed if id_]
+
+
+class SmallArchive(Archive):
+    """An archive with groups of three segments, whose indexes merge early."""
+
+    list_segments = WatchedArchive.list_segments
+    index_type, by_account_type = WatchedArchive.index_type, WatchedArchive.by_account_type
+
+
+def opened(disk, store=PLAIN):
+    return SmallArchive.open(disk, CLUSTER, store)
+
+
+def complete(rows=ROWS, store=PLAIN):
+    archive = opened(SimDisk(1), store)
+    for segment in rows:
+        run(archive.seal(segment))
+    return archive
+
+
+def copy_summaries(source, disk):
+    disk.make_folder(chain.FOLDER)
+    for file in source.summarised_files:
+        if not is_segment_file(file.name):
+            save_durably(disk, file.name, read_whole(source.disk, file.name))
+
+
+def partial_of(source, store=PLAIN):
+    archive = opened(SimDisk(2), store)
+    copy_summaries(source, archive.disk)
+    run(archive.take_summaries(source.summarised_files))
+    archive.read_missing = lambda file: read_whole(source.disk, file.name)
+    return archive
+
+
+def contents_of(source, number):
+    return {file.name: read_whole(source.disk, file.name) for file in source.sealed.headers[number].files}
+
+
+def settled(archive):
+    """Finish all background work, and return the files. The runs of the id index have each node's own hashes."""
+    run(archive.finish())
+    for index in archive.indexes:
+        while index.has_work:
+            run(index.work())
+    while archive.summaries.has_work:
+        run(archive.summaries.work(archive.segments))
+    names = [f"{folder}/{name}" for folder in ("archive", "index") for name in archive.disk.list(folder)]
+    return {name: None if "/ids-" in name else read_whole(archive.disk, name) for name in names}
+
+
+class Forgetful:
+    """Sealed history that can lose all its segments at any moment, and fetches each again when it is needed."""
+
+    def __init__(self):
+        self.source, self.fetched = opened(SimDisk()), 0
+        self.forget()
+
+    def seal(self, rows):
+        run(self.source.seal(rows))
+        run(self.archive.seal(rows))
+
+    def forget(self):
+        self.archive = partial_of(self.source)
+        self.archive.read_missing, self._files = self.read, SealedFiles(self.archive)
+
+    def read(self, file):
+        self.fetched += 1
+        return read_whole(self.source.disk, file.name)
+
+    def __getattr__(self, name):
+        return getattr(self._files, name)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long) for seed in range(6)])
+def test_with_missing_segments_a_ledger_answers_as_the_model_does_and_a_rehearsal_finds_all_needs(seed, monkeypatch):
+    dice, maker = Random(seed), (CommandMaker if seed % 2 else CardMaker)(has_long_batches=True)
+    pair, history, prepare = SideBySide(WindowSizes(8, 30)), Forgetful(), Ledger.prepare
+    pair.real = Real(pair.sizes, page_limit=3, sealed=history)
+
+    def prepare_after_rehearsal(ledger, command):
+        history.forget()
+        run_slices(ledger.rehearse(command))
+        for step in prepare(ledger, command):
+            assert not isinstance(step, HistoryWait), "the leader would have logged a command that stalls"
+            yield step
+
+    if seed >= 2:
+        monkeypatch.setattr(Ledger, "prepare", prepare_after_rehearsal)
+    pair.apply(maker.first_command())
+    for _ in range(60):
+        pair.tell(maker)
+        history.forget()
+        pair.apply(maker.command(dice))
+        history.forget()
+        pair.ask(dice)
+        pair.drop(dice)
+    history.forget()
+    pair.ask_everything()
+    history.forget()
+    check_statements(pair, dice)
+
+    assert history.fetched > 50
+
+
+def test_a_missing_segment_is_neither_empty_nor_corrupt():
+    archive = partial_of(complete())
+    archive.read_missing = None
+
+    for read in (SealedFiles(archive).find(IDS[:1]), SealedFiles(archive).balanced_columns(0, 5)):
+        with pytest.raises(HistoryMissingError):
+            run_slices(read)
+    assert run_slices(SealedFiles(archive).may_contain(IDS, segments=len(ROWS))) == IDS
+    assert run_slices(SealedFiles(archive).find(["no segment has an id that is as long as this one is"])) == {}
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_segments_that_arrive_in_any_order_among_seals_and_restarts_give_the_same_archive(seed):
+    source, dice = complete(ROWS[:7]), Random(seed)
+    archive, later = partial_of(source), ROWS[7:]
+
+    for number in dice.sample(range(7), 7):
+        assert not archive.disk.list("index") or not any(map(chain.is_catalog, archive.disk.list("index")))
+        run(archive.fill(number, contents_of(source, number)) if number % 3 else archive.seal(ROWS[number]))
+        if later and len(archive.sealed.missing) < 5:
+            run(archive.seal(later.pop(0)))
+        missing = len(archive.sealed.missing)
+        archive = opened(archive.disk)
+        assert (archive.is_partial, len(archive.sealed.missing)) == (True, missing)
+
+    assert settled(archive) == settled(complete())
+    assert not is_partial(archive.disk)
+
+
+def fetch_all(disk, source):
+    with closing(opened(disk)) as archive:
+        if not archive.segments:
+            copy_summaries(source, disk)
+            run(archive.take_summaries(source.summarised_files))
+        assert archive.is_partial or not archive.sealed.missing
+        for number in reversed(range(archive.segments)):
+            run(archive.fill(number, contents_of(source, number)))
+        return settled(archive)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("error", [PowerLossError(), DiskFullError("no room")], ids=["power loss", "full disk"])
+def test_fetching_goes_on_after_an_interruption_at_any_write(error):
+    source = complete(ROWS[:4])
+    expected = settled(source)
+    for writes in count():
+        disk = SimDisk(writes)
+        disk.interrupt(writes, error)
+        try:
+            fetch_all(disk, source)
+        except (PowerLossError, StorageError):
+            if isinstance(error, PowerLossError):
+                disk.crash()
+        else:
+            if isinstance(error, PowerLossError) or writes > 150:
+                break
+        disk.interrupt(0, None)
+        assert fetch_all(disk, source) == expected, writes
+    assert writes > 50
+
+
+def test_a_damaged_or_foreign_copy_is_refused_and_leaves_nothing_behind():
+    source, foreign = complete(), complete(segments(6, *[12] * 4))
+    archive = partial_of(source)
+    right, before = contents_of(source, 3), archive.disk.list("archive")
+    flipped = {name: data[:-1] + bytes([data[-1] ^ 1]) for name, data in right.items()}
+
+    for wrong in (flipped, dict(zip(right, contents_of(foreign, 3).values(), strict=True))):
+        with pytest.raises(CorruptionError):
+            run(archive.fill(3, wrong))
+
+    assert (3 in archive.sealed.missing, archive.disk.list("archive")) == (True, before)
+
+
+def test_the_files_of_another_release_are_accepted_and_remembered():
+    named, other = complete(ROWS[:4]), complete(ROWS[:4], STORE)
+    archive = partial_of(named, STORE)
+
+    for number in range(4):
+        run(archive.fill(number, contents_of(other, number)))
+    archive = opened(archive.disk, STORE)
+    run(archive.finish())
+
+    assert archive.summarised_files == other.summarised_files != named.summarised_files
+
+
+def test_a_summary_that_hides_an_id_stops_the_node():
+    source = complete(ROWS[:1])
+    disk, name = SimDisk(), chain.summary_name(source.sealed.manifest(0))
+    copy_summaries(source, disk)
+    (outline,) = map(decode_outline, decode_summary(name, read_whole(disk, name)))
+    save_durably(disk, name, encode_summary([msgpack.encode(structs.replace(outline, ids=outline.ids[1:]))]))
+    archive = opened(disk)
+    run(archive.take_summaries(source.summarised_files))
+
+    with pytest.raises(StorageError, match="differs from the summary"):
+        run(archive.fill(0, contents_of(source, 0)))
+
+
+def test_a_start_refuses_any_damage_to_what_describes_the_missing_segments():
+    source = complete()
+    disk = partial_of(source).disk
+
+    for name in [MARKER, *(file.name for file in source.summarised_files if not is_segment_file(file.name))]:
+        for offset in range(0, len(read_whole(disk, name)), 97):
+            disk.flip_bit(name, offset, 1)
+            with pytest.raises(CorruptionError, match=name):
+                opened(disk)
+            disk.flip_bit(name, offset, 1)
+    assert len(opened(disk).sealed.missing) == len(ROWS)
+
+
+def test_the_summaries_of_another_history_are_refused():
+    source, own = complete(), complete(segments(6, 12, 12))
+    copy_summaries(source, own.disk)
+
+    with pytest.raises(CorruptionError, match="segment 1 of the snapshot differs"):
+        run(own.take_summaries(source.summarised_files))
+    assert (own.segments, is_partial(own.disk)) == (2, False)
+
+
+def test_segments_of_an_earlier_release_get_their_summaries_in_the_background():
+    disk = complete(ROWS[:8]).disk
+    for name in disk.list("archive"):
+        if name.endswith(".summary"):
+            disk.remove(f"archive/{name}")
+    archive = opened(disk)
+    for segment in ROWS[8:]:
+        run(archive.seal(segment))
+    assert not has_summaries(archive.summarised_files)
+
+    assert settled(archive) == settled(complete())
+    assert has_summaries(archive.summarised_files)
+
+
+def test_a_few_summaries_cover_any_number_of_segments():
+    archive = Archive.open(SimDisk(), CLUSTER, PLAIN)
+    for segment in segments(1, *[1] * 23):
+        run(archive.seal(segment))
+
+    assert [chain.number_in(file.name) for file in archive.summaries.covering(23)] == [15, 19, 21, 22]
+
+
+def test_fetching_all_history_first_lists_the_folder_a_fixed_number_of_times(monkeypatch):
+    source, archive, listed, list_folder = complete(), opened(SimDisk()), [], SimDisk.list
+    monkeypatch.setattr(SimDisk, "list", lambda disk, folder="": listed.append(folder) or list_folder(disk, folder))
+
+    for file in source.files:
+        save_durably(archive.disk, file.name, read_whole(source.disk, file.name))
+        run(archive.take_in(file.name))
+
+    assert (archive.segments, listed) == (len(ROWS), ["archive"])
