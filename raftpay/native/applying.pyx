@@ -13,6 +13,7 @@ the two implementations.
     applying_metadata.pxi  encodes metadata as it is stored
     applying_commands.pxi  TransferCommand, which parses a log entry
     applying_accounts.pxi  the ids and currencies of the accounts, and their old values for views
+    applying_openings.pxi  AccountBatch, which opens accounts, like ledger/rules/accounts.py
     applying_histories.pxi RowLists, which has each account's rows in memory
     applying_rows.pxi      adds rows and rolls them back, like ledger/tables/ledger_tables.py
     applying_sums.pxi      sums account balances, like ledger/tables/totals.py
@@ -153,6 +154,7 @@ include "applying_events.pxi"
 include "applying_metadata.pxi"
 include "applying_commands.pxi"
 include "applying_accounts.pxi"
+include "applying_openings.pxi"
 include "applying_histories.pxi"
 include "applying_rows.pxi"
 include "applying_sums.pxi"

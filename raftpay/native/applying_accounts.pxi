@@ -267,7 +267,7 @@ cdef class Names:
 
     def __setitem__(self, id_, int32_t row):
         """Add a new id, which must already be in the column at `row`."""
-        assert self._texts[row] == id_ and row >= 0 and self._find(id_) == UNKNOWN
+        assert self._texts[row] == id_ and row >= 0 and id_ not in self
         self.put(_fingerprint(self._texts.span(row)), row)
 
     def __delitem__(self, id_):
@@ -351,25 +351,39 @@ cdef class Saver:
             prefetch(&of.limits[account])
 
 
-cdef inline void _copy_cell(array to, Py_ssize_t place, array source, Py_ssize_t source_place) noexcept:
-    """Copy one cell between two arrays that have the same item size of 1, 4 or 8 bytes."""
-    if to.ob_descr.itemsize == 8:
-        to.data.as_longlongs[place] = source.data.as_longlongs[source_place]
-    elif to.ob_descr.itemsize == 4:
-        to.data.as_ints[place] = source.data.as_ints[source_place]
-    else:
-        to.data.as_chars[place] = source.data.as_chars[source_place]
-
-
 def gathered(array column not None, array places not None):
-    """Return a new array with the column's cells at these places."""
-    assert places.typecode == "i" and column.ob_descr.itemsize != 2
-    cdef array found = clone(column, Py_SIZE(places), zero=False)
-    cdef Py_ssize_t place
-    for place in range(Py_SIZE(places)):
-        assert 0 <= places.data.as_ints[place] < Py_SIZE(column)
-        _copy_cell(found, place, column, places.data.as_ints[place])
+    """Return a new array with the column's cells at these places. A cell has 1, 4 or 8 bytes."""
+    cdef Py_ssize_t place, size = column.ob_descr.itemsize, count = Py_SIZE(places)
+    assert places.typecode == "i" and size != 2
+    cdef array found = clone(column, count, zero=False)
+    cdef const uint32_t *wanted = places.data.as_uints
+    cdef uint32_t greatest = 0
+    for place in range(count):
+        greatest = max(greatest, wanted[place])
+    assert not count or greatest < Py_SIZE(column)
+    if size == 8:
+        _gather[int64](found.data.as_longlongs, column.data.as_longlongs, wanted, count)
+    elif size == 4:
+        _gather[int32_t](<int32_t *>found.data.as_ints, <int32_t *>column.data.as_ints, wanted, count)
+    else:
+        _gather[uint8_t](found.data.as_uchars, column.data.as_uchars, wanted, count)
     return found
+
+
+cdef inline void _gather(Cell *to, const Cell *cells, const uint32_t *places, Py_ssize_t count) noexcept:
+    cdef Py_ssize_t place
+    for place in range(count):
+        to[place] = cells[places[place]]
+
+
+cdef struct Match:
+    uint32_t place, entry  # These are the indexes of one account in a Selection and in some saved values.
+
+
+cdef inline void _restore(Cell *to, const Cell *saved, const Match *matches, Py_ssize_t count) noexcept:
+    cdef Py_ssize_t number
+    for number in range(count):
+        to[matches[number].place] = saved[matches[number].entry]
 
 
 def places_from(array stamps not None, uint32_t least, int32_t first):
@@ -421,15 +435,23 @@ cdef class Selection:
         return self._before.data.as_ints[offset // 64] + count_bits(bits & (bit - 1)) if bits & bit else -1
 
     def undo(self, list found not None, array accounts not None, list saved not None, Py_ssize_t start):
-        cdef Py_ssize_t entry, place, column, end = Py_SIZE(accounts)
+        cdef Py_ssize_t entry, place, count = 0, end = Py_SIZE(accounts)
         cdef uint32_t offset
-        assert start >= 0 and accounts.typecode == "i" and len(found) == len(saved)
-        for column in range(len(found)):
-            assert (<array?>found[column]).typecode == (<array?>saved[column]).typecode and found[column].itemsize != 2
-            assert len(found[column]) == self._count and len(saved[column]) >= end
+        cdef array cells, old
+        assert 0 <= start <= end and accounts.typecode == "i" and len(found) == len(saved)
+        cdef array memory = clone(_INT64, end - start, zero=False)
+        cdef Match *matches = <Match *>memory.data.as_voidptr
         for entry in range(end - 1, start - 1, -1):
             offset = accounts.data.as_uints[entry] - self._first
-            if offset < self._span:
-                place = self._place_of(offset)
-                for column in range(len(found) if place >= 0 else 0):
-                    _copy_cell(<array>found[column], place, <array>saved[column], entry)
+            place = self._place_of(offset) if offset < self._span else -1
+            if place >= 0:
+                matches[count] = Match(<uint32_t>place, <uint32_t>entry)
+                count += 1
+        for cells, old in zip(found, saved):
+            assert cells.typecode == old.typecode and len(cells) == self._count and len(old) >= end
+            if cells.ob_descr.itemsize == 8:
+                _restore[int64](cells.data.as_longlongs, old.data.as_longlongs, matches, count)
+            elif cells.ob_descr.itemsize == 4:
+                _restore[int32_t](<int32_t *>cells.data.as_ints, <int32_t *>old.data.as_ints, matches, count)
+            else:
+                _restore[uint8_t](cells.data.as_uchars, old.data.as_uchars, matches, count)

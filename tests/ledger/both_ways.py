@@ -76,6 +76,23 @@ REFERENCES = ("", "", "rent", "Müller 7", "家賃", "r" * 140, "é" * 140)
 
 HASHER = KeyHasher(7)
 ESCAPED = {"order": '"8\\\x7f', "é": "", "ord": "家", "order2": "x"}
+ODD_ACCOUNTS = {
+    "id": ("", "a b", "é", "\x7f", "x" * 65, "x" * 64, "p1"),
+    "currency": ("", "eur", "X" * 13, "E R", "É", "E/", "E:", "E@", "E[", "E\0"),
+    "code": (-1, 65536, 2**63),
+    "flags": (0, LIMITED | CAPPED, int(AccountFlag.IMPORTED), 32, 2**32, 2**63),
+    "reference": ("r" * 141, "é" * 141),
+    "overdraft_limit": (-1, 1, 2**63),
+    "timestamp": (0, 1, 2**62, 2**63),
+    "metadata": (
+        *METADATA,
+        {"": "x"},
+        {"k": "\n"},
+        {"k" * 41: ""},
+        {"k": "v" * 256},
+        {str(n): "家" * 255 for n in range(16)},
+    ),
+}
 
 Sent = TypeVar("Sent")
 
@@ -83,7 +100,8 @@ Sent = TypeVar("Sent")
 class Run:
     """One ledger and its commands, both from the seed.
 
-    counts: of transfers "sent", of those answered by "compiled" code alone, of each result, and of each flag created.
+    counts: of transfers "sent", of those answered by "compiled" code alone, of each result, of each flag created,
+    and of accounts "opened" by compiled code.
     """
 
     def __init__(self, seed: int) -> None:
@@ -122,6 +140,8 @@ class Run:
 
     def everyday(self) -> Command:
         requests = [] if self.dice.randrange(8) else [self.imports()]
+        if not self.dice.randrange(4):
+            requests.insert(0, self.openings())
         for _ in range(self.dice.choice((1, 1, 2, 20)) if self.sealed else 1):
             events, size = list[Transfer](), self.dice.randrange(1, self.batch)
             while len(events) < size:
@@ -130,6 +150,31 @@ class Run:
             is_whole = not self.dice.randrange(4)
             requests.append(CreateTransactions(self.wholes(events), by) if is_whole else CreateTransfers(events, by))
         return Command(self.ledger.time + self.dice.randrange(1, 10**10), list(requests))
+
+    def openings(self) -> CreateAccounts:
+        """New accounts, some of them linked or imported, with a few odd ones among them."""
+        dice, is_import = self.dice, not self.dice.randrange(4)
+        time = self.ledger._tables.accounts.created_at[-1] if is_import else 0
+        events: list[Account] = []
+        for _ in range(dice.randrange(1, min(self.batch, 200))):
+            self.ids += 1
+            time += is_import * dice.choice((0, *[1] * 20))
+            flags = dice.choice((0, 0, LIMITED, CAPPED, AccountFlag.CLOSED)) | LINKED * (dice.random() < 0.2)
+            event = Account(
+                f"new-{self.ids}",
+                dice.choice(("EUR", "EUR", "USD", "A.Z_0-9", "X" * 12)),
+                dice.choice((0, 7, 65535)),
+                int(flags | AccountFlag.IMPORTED * is_import),
+                dice.choice(REFERENCES),
+                dice.choice((0, 5, AMOUNT_MAX)) if flags & LIMITED else 0,
+                time,
+                dice.choice((None, {}, *METADATA[:2], ESCAPED)),
+            )
+            if dice.random() < 0.1:
+                name = dice.choice(tuple(ODD_ACCOUNTS))
+                event = replace(event, **{name: dice.choice(ODD_ACCOUNTS[name])})
+            events.append(self.earlier(events) if events and dice.random() < 0.05 else event)
+        return CreateAccounts(events, dice.choice(("", "ann", "bob")))
 
     def wholes(self, events: list[Transfer]) -> list[Transaction]:
         """Transactions of these transfers, and now and then one that was sent before."""
@@ -241,9 +286,9 @@ class Run:
         if not self.ledger.time < read.time < command.time + 10**12:
             return "at a wrong time"
         ledger = self.ledger
-        self.counts["compiled"] -= ledger.compiled_count
+        self.counts.subtract(compiled=ledger.compiled_count, opened=ledger._accounts.compiled_count)
         answers = ledger.apply(read, version=1 if not self.dice.randrange(40) else COMMAND_VERSION)
-        self.counts["compiled"] += ledger.compiled_count
+        self.counts.update(compiled=ledger.compiled_count, opened=ledger._accounts.compiled_count)
         for request, answer in zip(command.requests, answers, strict=False):
             if isinstance(request, CreateTransfers):
                 created = [event for event, result in zip(request.events, answer.results, strict=False) if not result]

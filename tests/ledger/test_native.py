@@ -38,7 +38,7 @@ from raftpay.ledger.rules.batches import create_batch
 from raftpay.ledger.tables.holds import Deadlines
 from raftpay.ledger.tables.row_store import id_rows
 from raftpay.ledger.types import COMMAND_VERSION
-from tests.ledger.both_ways import COMPILED_SHARE_MIN, compare
+from tests.ledger.both_ways import COMPILED_SHARE_MIN, Run, compare
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.table_contents import contents
 
@@ -58,6 +58,7 @@ COMMON = (
     "LINKED_EVENT_FAILED",
     "EXISTS",
     "transactions",
+    "opened",
 )
 
 
@@ -117,6 +118,40 @@ def test_a_rare_transfer_goes_to_python_with_its_chain_and_no_more(others: list[
 
     assert [bool(result) for result in answers[0].results] == [False, True, True, True, False]
     assert ledger.compiled_count == 3
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_compiled_code_opens_accounts_as_the_python_rule_does(seed: int) -> None:
+    run, python = Run(seed), Ledger()
+    compiled = run.ledger = Ledger()
+    run.batch = 60
+    for ledger in (compiled, python):
+        ledger.apply(Command(1, [CreateAccounts([Account("p1", "EUR")])]))
+    for _ in range(80):
+        request, time = run.openings(), compiled.time + run.dice.choice((1, 10**6))
+        python._tables.begin_request(request.by)
+
+        expected = create_batch(python._accounts, request.events, time)
+
+        assert compiled.apply(Command(time, [request]))[0].results == expected
+    assert contents(compiled._tables) == contents(python._tables)
+    assert compiled._accounts.compiled_count > 0.95 * compiled.account_count > 500
+
+
+def test_ended_deadlines_are_dropped_a_part_at_a_time_and_the_others_keep_their_order() -> None:
+    dice, count = Random(1), 100_000
+    statuses, times = array("B", dice.choices((0, 1, 1), k=count)), dice.choices(range(10**6), k=count)
+    deadlines = native.applying.Deadlines(statuses, array("q", [0]))
+    for slot, at in enumerate(times):
+        deadlines.add(at, slot)
+
+    deadlines.drop_ended()
+
+    assert count - 65_536 <= len(deadlines) < count - 20_000
+    assert len(deadlines) > statuses.count(0)
+    for at, slot in sorted((at, slot) for slot, at in enumerate(times) if not statuses[slot]):
+        assert deadlines.first() == (at, slot)
+        statuses[slot] = 1
 
 
 def test_a_request_that_is_scanned_can_be_decoded_and_has_those_flags() -> None:

@@ -90,6 +90,25 @@ def test_failed_ids_fill_a_segment_as_well() -> None:
     assert pair.send(Transfer("f0", "a", "b", 1)) == [result("id_already_failed")]
 
 
+@pytest.mark.parametrize(
+    ("version", "metadata", "counts"),
+    [(6, None, [32, 32]), (6, {"a": "é" * 250, "b": "é" * 250}, [8] * 8), (5, None, [])],
+    ids=["accounts", "their metadata", "not before version 6"],
+)
+def test_opened_accounts_fill_a_segment_also_across_restarts(version, metadata, counts) -> None:
+    ledger, restarted = Ledger(sizes=SIZES), Ledger(sizes=SIZES)
+
+    for first in range(0, 68, 4):
+        opened = CreateAccounts([Account(f"a{number}", "EUR", metadata=metadata) for number in range(first, first + 4)])
+        for one in (ledger, restarted):
+            one.apply(Command(one.time + 1, [opened]), version=version)
+        restarted.load(restarted.snapshot().chunks())()
+
+    for one in (ledger, restarted):
+        assert [len(segment.rows().accounts.ids) for segment in one.segments()] == counts
+    assert restarted.state_digest() == ledger.state_digest()
+
+
 def test_a_segment_has_the_rows_accounts_and_balances_of_its_time_also_after_they_are_dropped() -> None:
     pair = Pair()
     pending = Transfer("held", "a", "b", 7, code=3, flags=PENDING, reference="r", timeout_s=60)
@@ -226,6 +245,28 @@ def test_what_is_kept_of_dropped_blocks_shrinks_as_it_ends() -> None:
             assert len([id_ for id_ in tables.transfers.rows if id_[0] == "p"]) == len(kept)
 
     assert not retained
+
+
+def test_holds_that_are_alone_in_their_blocks_are_kept_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.ledger.tables.holds._JOINED_HOLDS_MAX", 8)
+    monkeypatch.setattr("raftpay.ledger.tables.holds._SHRUNK_HOLDS_MAX", 8)
+    pair = Pair()
+    for number in range(32):
+        pair.send(Transfer(f"p{number}", "a", "b", number, flags=PENDING, timeout_s=1000 - number))
+        pair.fill(f"x{number}-", 10)
+    pair.fill("y")
+    retained = pair.dropping._tables.transfers.retained
+    assert list(map(len, retained.parts())) == [8] * 4
+
+    pair.send(*(Transfer(f"v{n}", "", "", None, flags=VOID, target_id=f"p{n}") for n in range(32) if n % 4))
+    assert list(map(len, retained.parts())) == [8, 8, 8, 2], "one command removes only so many ended holds"
+    pair.fill("z", 30)
+
+    assert [part.cells.ids for part in retained.parts()] == [[f"p{number}" for number in range(0, 32, 4)]]
+    assert pair.send(Transfer("post", "", "", None, flags=POST, target_id="p16"), after_s=985) == [
+        result("pending_transfer_expired")
+    ]
+    assert pair.dropping.pending_count == 4
 
 
 def test_a_kept_transfer_that_ends_during_a_lookup_is_found() -> None:

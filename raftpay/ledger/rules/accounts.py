@@ -1,10 +1,15 @@
 """The rules for opening an account. The checks run in the order of CreateAccountResult.
 
 batches.py calls this module for each account, after its own checks of linked chains and imports.
+native/applying_openings.pxi opens the accounts that pass all checks in compiled code.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
+from msgspec import msgpack
+
+from raftpay import native
 from raftpay.ledger.fields import (
     encode_metadata,
     is_amount,
@@ -15,6 +20,7 @@ from raftpay.ledger.fields import (
     is_valid_metadata,
 )
 from raftpay.ledger.results import CreateAccountResult, Result
+from raftpay.ledger.rules.batches import LINKED, chain_end, create_batch, create_events
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import Account, AccountFlag
 
@@ -29,6 +35,30 @@ class AccountOpener:
 
     def __init__(self, tables: LedgerTables) -> None:
         self._tables = tables
+        # How many accounts the compiled code has opened by itself.
+        self.compiled_count = 0
+
+    def create_all(self, events: Sequence[Account], time: int) -> list[int]:
+        """Do what `create_batch` does, but with compiled code for each linked chain that is certain to succeed."""
+        tables, results = self._tables, list[int]()
+        if not (native.IS_COMPILED and events and (encoded := _try_encode(events))):
+            return create_batch(self, events, time)
+        is_import = bool(events[0].flags & self.imported_flag)
+        batch = native.applying.AccountBatch(
+            tables.accounts, encoded, time, tables.caller, tables.first_row_of_new_accounts, is_import
+        )
+        while (first := len(results)) < len(events):
+            # Imported accounts are opened in the order of their times, so only the first can lie in a closed period.
+            is_closed = is_import and tables.calendar.is_closed_at(events[first].timestamp)
+            end = opened = first if is_closed else batch.open(first)
+            while end > first and events[end - 1].flags & LINKED:
+                end -= 1
+            if end < opened:
+                tables.roll_back_accounts_to(len(tables.accounts) - (opened - end))
+            self.compiled_count += end - first
+            results += [int(CreateAccountResult.CREATED)] * (end - first)
+            results += create_events(self, events[end : chain_end(events, end)], time + end, is_import=is_import)
+        return results
 
     def mark(self) -> tuple[int, int]:
         return len(self._tables.accounts), 0
@@ -98,3 +128,11 @@ class AccountOpener:
     def _regresses(self, event: Account) -> bool:
         last = max(self._tables.accounts.created_at[-1:], default=0)
         return event.timestamp <= last or self._tables.calendar.is_closed_at(event.timestamp)
+
+
+def _try_encode(events: Sequence[Account]) -> bytes | None:
+    """Encode the accounts for the compiled code, or return None if msgpack cannot represent one of their values."""
+    try:
+        return msgpack.encode(events)
+    except (OverflowError, UnicodeEncodeError):
+        return None

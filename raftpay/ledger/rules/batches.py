@@ -71,7 +71,7 @@ def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time:
     while first < end:
         event = events[first]
         if event.flags & LINKED:
-            chain = events[first : _chain_end(events, first)]
+            chain = events[first : chain_end(events, first)]
             results.extend(_create_chain(creator, chain, time + first, is_import=is_import))
             first += len(chain)
             continue
@@ -83,7 +83,7 @@ def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time:
     return results
 
 
-def _chain_end(events: Sequence[EventT], first: int) -> int:
+def chain_end(events: Sequence[EventT], first: int) -> int:
     """Return the index after the linked chain that starts at `first`, or the batch's length if it never ends."""
     for position in range(first, len(events)):
         if not events[position].flags & LINKED:

@@ -127,6 +127,11 @@ class Accounts:
     def __len__(self) -> int:
         return len(self.ids)
 
+    def __del__(self) -> None:
+        """Free the columns one at a time, so that a thread that frees a replaced state often gives up the GIL."""
+        for name in self.__slots__:
+            setattr(self, name, None)
+
     def add(self, event: Account, created_at: int, *, caller: str = "", first_row: int = 0) -> int:
         """Open an account that has passed all checks, and return its number. This cannot fail."""
         row = len(self.ids)

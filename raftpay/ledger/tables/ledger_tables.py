@@ -152,9 +152,13 @@ class LedgerTables:
         if version > self.required_version:
             self.settings.put(_VERSION_MIN, b"%d" % version)
 
+    @property
+    def first_row_of_new_accounts(self) -> int:
+        """Return the value that an account gets in `Accounts.first_rows` if it is opened now."""
+        return 0 if self.v4_start is None else len(self.transfers)
+
     def open_account(self, event: Account, created_at: int) -> None:
-        first_row = 0 if self.v4_start is None else len(self.transfers)
-        self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
+        self.accounts.add(event, created_at, caller=self.caller, first_row=self.first_row_of_new_accounts)
 
     def roll_back_accounts_to(self, count: int) -> None:
         while len(self.accounts) > count:

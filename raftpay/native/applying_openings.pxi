@@ -1,0 +1,155 @@
+# Opens accounts by the rules of ledger/rules/accounts.py. Every refusal is left to Python. Part of applying.pyx.
+
+# These are flags of an account (ledger/types.py). LINKED, LIMITS_DEBITS and LIMITS_CREDITS are such flags too.
+cdef enum:
+    OPENED_IMPORTED = 8
+    OPENED_CLOSED = 16
+    LIMITS = LIMITS_DEBITS | LIMITS_CREDITS
+    ACCOUNT_FLAGS = LINKED | LIMITS | OPENED_IMPORTED | OPENED_CLOSED
+    CURRENCY_LENGTH_MAX = 12
+
+
+cdef struct Opening:
+    # A parsed Account of ledger/types.py. `metadata` is a msgpack map, or empty.
+    Text id, currency, reference, metadata
+    int64 code, flags, overdraft_limit, timestamp
+
+
+cdef inline void _read_opening(Log *log, Opening *event) noexcept:
+    _expect(log, _read_array(log) == 8)
+    event.id = _read_text(log)
+    event.currency = _read_text(log)
+    event.code = _read_number(log)
+    event.flags = _read_number(log)
+    event.reference = _read_text(log)
+    event.overdraft_limit = _read_number(log)
+    event.timestamp = _read_number(log)
+    event.metadata = _read_metadata(log)
+
+
+cdef inline bint _is_currency(Span text) noexcept:
+    cdef Py_ssize_t place
+    cdef char letter
+    for place in range(text.size):
+        letter = text.at[place]
+        if not (c'A' <= letter <= c'Z' or c'0' <= letter <= c'9' or letter in b"._-"):
+            return False
+    return 0 < text.size <= CURRENCY_LENGTH_MAX
+
+
+cdef inline bint _is_valid_opening(Log *log, Opening *event) except -1:
+    """Return whether the account passes all checks that need neither the ledger nor the time."""
+    return (
+        not log.is_unsupported
+        and not event.flags & ~<int64>ACCOUNT_FLAGS
+        and event.flags & LIMITS != LIMITS
+        and event.id.size != 0
+        and _is_id_or_empty(log, event.id)
+        and _is_currency(_span(log.payload, event.currency))
+        and 0 <= event.code <= 0xFFFF
+        and _is_text(_span(log.payload, event.reference), REFERENCE_LENGTH_MAX)
+        and (event.overdraft_limit == 0 or (event.overdraft_limit > 0 and event.flags & LIMITS_DEBITS != 0))
+        and (not event.metadata.size or _is_metadata(log.payload, event.metadata))
+    )
+
+
+@cython.final
+cdef class AccountBatch:
+    """Adds the accounts of one request to the table `accounts`, like Accounts.add.
+
+    `events` is msgspec's encoding of the request's accounts, and `time` is that of the first one. `_log` stands before
+    the event with the index `_next`. `_currency` is the number of the last currency, or -1.
+    """
+
+    cdef object _accounts
+    cdef bytes _events
+    cdef Log _log
+    cdef Py_ssize_t _count, _next
+    cdef int64 _time, _first_row
+    cdef bint _is_import
+    cdef int32_t _caller, _currency
+    cdef uint32_t _stamp
+    cdef Names _names
+    cdef InternedTexts _currencies, _callers
+    cdef Texts _references, _metadata
+    cdef array _codes, _flags, _guards, _limits, _created_at, _first_rows, _stamps
+    cdef tuple _balances
+
+    def __init__(self, accounts, bytes events not None, int64 time, caller, int64 first_row, bint is_import):
+        self._accounts, self._events = accounts, events
+        self._time, self._first_row, self._is_import = time, first_row, is_import
+        self._log = Log(events, 0, <uint32_t>len(events), len(events) > PAYLOAD_BYTES_MAX)
+        self._count = _read_array(&self._log)
+        self._names, self._currencies, self._callers = accounts.rows, accounts.currencies, accounts.callers
+        self._codes, self._flags, self._guards = accounts.codes, accounts.flags, accounts.guards
+        self._limits, self._created_at, self._first_rows = accounts.limits, accounts.created_at, accounts.first_rows
+        self._stamps, self._stamp, self._balances = accounts.stamps, accounts.view_number, accounts.balance_columns()
+        self._caller, self._currency = self._callers.intern(caller), -1
+        self._references, self._metadata = Texts(), Texts()
+
+    def open(self, Py_ssize_t first):
+        """Add the accounts from the index `first` on, up to the first that Python must decide, and return its index.
+
+        This ignores linked chains and closed periods. `first` must be greater than the result of the previous call.
+        """
+        cdef Opening event
+        cdef Py_ssize_t place = first, before = Py_SIZE(self._codes)
+        assert self._next <= first
+        while self._next < self._count and not self._log.is_unsupported:
+            _read_opening(&self._log, &event)
+            self._next += 1
+            if self._next > first:
+                if not (_is_valid_opening(&self._log, &event) and self._try_add(&event, self._time + place)):
+                    break
+                place += 1
+        if place > first:
+            for column in self._balances:
+                memset(_grow(<array?>column, place - first), 0, (place - first) * sizeof(int64))
+            self._accounts.details.extend(self._references, self._metadata)
+            self._references, self._metadata = Texts(), Texts()
+            self._accounts.note_grown(before)
+        return place
+
+    cdef inline bint _is_in_time(self, Opening *event, int64 time) noexcept:
+        cdef Py_ssize_t count = Py_SIZE(self._created_at)
+        if not self._is_import:
+            return not event.timestamp and not event.flags & OPENED_IMPORTED
+        if count and event.timestamp <= self._created_at.data.as_longlongs[count - 1]:
+            return False
+        return event.flags & OPENED_IMPORTED != 0 and 0 < event.timestamp < time
+
+    cdef bint _try_add(self, Opening *event, int64 time) except -1:
+        """Add a valid account, except for its balances. Return False, with nothing changed, if Python must decide."""
+        cdef const uint8_t *payload = self._log.payload
+        cdef Span id_ = _span(payload, event.id), currency = _span(payload, event.currency)
+        cdef uint64 fingerprint = _fingerprint(id_)
+        cdef Py_ssize_t size = 0
+        cdef Texts metadata = self._metadata
+        cdef char *end
+        prefetch(self._names.slot(fingerprint))
+        if event.metadata.size:
+            # The text is written straight to its place in the column, while the slot of the id is being loaded.
+            metadata.reserve(3 * <Py_ssize_t>event.metadata.size)
+            end = PyByteArray_AS_STRING(metadata._data) + metadata._size
+            size = _put_metadata(end, payload, Text(0, 0), event.metadata)
+            if not size:
+                return False
+        if not self._is_in_time(event, time) or self._names.row_of(fingerprint, id_) != UNKNOWN:
+            return False
+        metadata._size += size
+        _append[int64](metadata._ends, metadata._size)
+        self._references.add(_span(payload, event.reference))
+        self._names._texts.add(id_)
+        self._names.put(fingerprint, <int32_t>Py_SIZE(self._codes))
+        if self._currency < 0 or not _is_same(self._currencies._encoded.span(self._currency), currency):
+            self._currency = self._currencies.intern(currency.at[: currency.size].decode())
+        _append[int32_t](self._currencies._numbers, self._currency)
+        _append[int32_t](self._callers._numbers, self._caller)
+        _append[uint16_t](self._codes, <uint16_t>event.code)
+        _append[uint16_t](self._flags, <uint16_t>event.flags)
+        _append[uint8_t](self._guards, <uint8_t>(event.flags & LIMITS | (CLOSED if event.flags & OPENED_CLOSED else 0)))
+        _append[int64](self._limits, event.overdraft_limit)
+        _append[int64](self._created_at, event.timestamp if self._is_import else time)
+        _append[int64](self._first_rows, self._first_row)
+        _append[int32_t](self._stamps, <int32_t>self._stamp)
+        return True
