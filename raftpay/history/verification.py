@@ -12,6 +12,7 @@ yield between reads, and are meant for a background thread.
 """
 
 import hashlib
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -94,11 +95,16 @@ class SegmentFinding:
 class _EarlierRows:
     """What the audit has to remember about the rows before the current segment, in order to check that segment."""
 
-    # The four balances and the currency of each account, by account number.
+    # The four balances and the number of the currency of each account, by account number.
     balances: list[Ints] = field(default_factory=lambda: [np.zeros(0, np.int64)] * 4)
-    currencies: list[str] = field(default_factory=list)
+    currencies: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
+    # The number of accounts. The arrays above have room for more, so that they are seldom copied.
+    account_count: int = 0
+    currency_numbers: dict[str, int] = field(default_factory=dict)
     # The number of the first row of the first segment, at which the arrays below begin.
     first_row: int = 0
+    # The place at which each segment's rows end, counted from `first_row`.
+    ends: "array[int]" = field(default_factory=lambda: array("q"))
     # The accounts and the amount of every row, as one array per segment.
     debits: list[Numbers] = field(default_factory=list)
     credits: list[Numbers] = field(default_factory=list)
@@ -168,7 +174,7 @@ def check_archive(
             problems += _summary_problems(disk, segment, manifest)
             if is_whole:
                 problems += _problems(history, segment)
-                problems += cross_check(manifest, history.balances)
+                problems += cross_check(manifest, [column[: history.account_count] for column in history.balances])
         number, digest = manifest.number + 1, manifest.digest
         yield SegmentFinding(manifest, problems)
     for segment in unsealed(number) if is_whole else ():
@@ -200,12 +206,13 @@ def _summary_problems(disk: Disk, segment: SegmentColumns, manifest: Manifest) -
 
 def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
     transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
-    if accounts.first != len(history.currencies):
-        yield f"the accounts start at number {accounts.first}, expected {len(history.currencies)}"
-    history.currencies += accounts.texts["currency"]
+    if accounts.first != history.account_count:
+        yield f"the accounts start at number {accounts.first}, expected {history.account_count}"
+    _add_accounts(history, accounts.texts["currency"])
     numbers = transfers.numbers
     if not history.debits:
         history.first_row = transfers.first
+    history.ends.append(len(transfers) + (history.ends[-1] if history.ends else 0))
     history.debits.append(numbers["debit"])
     history.credits.append(numbers["credit"])
     history.amounts.append(numbers["amount"])
@@ -214,7 +221,7 @@ def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
         history.captured.append(np.where(is_successor, numbers["hold_total"] - numbers["amount"], 0))
     else:
         history.captured.append(np.broadcast_to(np.int64(0), len(transfers)))
-    count = len(history.currencies)
+    count = history.account_count
     if len(transfers) and max(numbers["debit"].max(), numbers["credit"].max()) >= count:
         yield f"a row names an account that was never opened; there are {count}"
         return
@@ -222,14 +229,23 @@ def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
     yield from _target_problems(history, transfers)
     yield from _transaction_problems(transfers)
     yield from _metadata_problems(segment)
-    yield from _balance_problems(history, segment, count)
+    yield from _balance_problems(history, segment)
     yield from _id_problems(history, segment)
 
 
+def _add_accounts(history: _EarlierRows, currencies: Sequence[str]) -> None:
+    first, numbers = history.account_count, history.currency_numbers
+    history.account_count = count = first + len(currencies)
+    if count > len(history.currencies):
+        more = np.zeros(count + count // 4 - len(history.currencies), np.int64)
+        history.currencies, *history.balances = (
+            np.append(one, more) for one in (history.currencies, *history.balances)
+        )
+    history.currencies[first:count] = [numbers.setdefault(currency, len(numbers)) for currency in currencies]
+
+
 def _currency_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
-    places = {name: place for place, name in enumerate(dict.fromkeys(history.currencies))}
-    of_accounts = np.fromiter(map(places.__getitem__, history.currencies), np.int64, len(history.currencies))
-    wrong = int((of_accounts[numbers["debit"]] != of_accounts[numbers["credit"]]).sum())
+    wrong = int((history.currencies[numbers["debit"]] != history.currencies[numbers["credit"]]).sum())
     if wrong:
         yield f"{wrong} rows are between accounts with different currencies"
 
@@ -244,8 +260,8 @@ def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator
         return
     targets -= history.first_row
     is_reversal = (flags[rows] & REVERSAL) != 0
-    debits, credits = _picked(history.debits, targets), _picked(history.credits, targets)
-    wrong = _picked(history.amounts, targets) != transfers.numbers["target_amount"][rows]
+    debits, credits = _picked(history, history.debits, targets), _picked(history, history.credits, targets)
+    wrong = _picked(history, history.amounts, targets) != transfers.numbers["target_amount"][rows]
     wrong |= np.where(is_reversal, credits, debits) != transfers.numbers["debit"][rows]
     wrong |= np.where(is_reversal, debits, credits) != transfers.numbers["credit"][rows]
     if wrong.any():
@@ -262,7 +278,7 @@ def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> I
     if not np.array_equal(ends + 1, np.flatnonzero(flags & SUCCESSOR == SUCCESSOR)):
         yield "some successors of holds are missing, or follow no adjustment or partial capture"
         return
-    before = _picked(history.captured, numbers["link"][ends].astype(np.int64) - history.first_row)
+    before = _picked(history, history.captured, numbers["link"][ends].astype(np.int64) - history.first_row)
     total = np.where(is_part[ends], before + numbers["target_amount"][ends], totals[ends])
     rest = total - before - np.where(is_part[ends], amounts[ends], 0)
     wrong = (totals[ends + 1] != total) | (amounts[ends + 1] != rest)
@@ -302,21 +318,21 @@ def _metadata_problems(segment: SegmentColumns) -> Iterator[str]:
             yield f"some metadata of the {table.table.name} is not a JSON object of strings, sorted by key"
 
 
-def _picked(parts: Sequence[Numbers], rows: Ints) -> Ints:
+def _picked(history: _EarlierRows, parts: Sequence[Numbers], rows: Ints) -> Ints:
     """Return the values at `rows` of a column that is stored as several consecutive arrays."""
-    ends = np.cumsum([len(part) for part in parts])
+    ends = np.frombuffer(history.ends, np.int64)
     of_part = np.searchsorted(ends, rows, side="right")
     found = np.zeros(len(rows), np.int64)
-    for part in np.unique(of_part).tolist():
-        chosen = of_part == part
-        start = int(ends[part - 1]) if part else 0
+    order = np.argsort(of_part)
+    numbers, firsts = np.unique(of_part[order], return_index=True)
+    for part, chosen in zip(numbers.tolist(), np.split(order, firsts)[1:], strict=True):
+        start = history.ends[part - 1] if part else 0
         found[chosen] = parts[part][rows[chosen] - start]
     return found
 
 
-def _balance_problems(history: _EarlierRows, segment: SegmentColumns, count: int) -> Iterator[str]:
+def _balance_problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
     numbers, moves = segment.transfers.numbers, segment.moves
-    history.balances = [np.append(column, np.zeros(count - len(column), np.int64)) for column in history.balances]
     balances = balances_of(moves.accounts, history.balances)
     right = replay(numbers, moves, balances)
     for column, closing in zip(history.balances, balances, strict=True):

@@ -1,5 +1,6 @@
 """The deep check: a whole archive passes, and whatever is changed in it is said."""
 
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -251,3 +252,24 @@ def test_a_hold_must_go_on_with_its_rest(change, said) -> None:
     (finding,) = check_archive(SimDisk(), CLUSTER, STORE, unsealed=lambda _: [segment])
 
     assert [problem.partition(",")[0] for problem in finding.problems] == said
+
+
+@pytest.mark.medium
+def test_checking_a_segment_does_not_copy_the_accounts_of_earlier_ones(tmp_path: Path) -> None:
+    count, archive = 50_000, Archive.open(RealDisk(tmp_path), "pay-1", STORE)
+    maker = HistoryMaker(Random(1))
+    for accounts in (count, 0, 1):
+        run(archive.seal(maker.segment(5, accounts=accounts)))
+    archive.close()
+    findings = check_archive(RealDisk(tmp_path), "pay-1", STORE)
+    next(findings)
+
+    tracemalloc.start()
+    try:
+        problems = [finding.problems for finding in findings]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert problems == [[], []]
+    assert peak_bytes < 32 * count
