@@ -6,7 +6,7 @@ generator when it is done. Other callers can ignore what is yielded, because the
 """
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 Answer = TypeVar("Answer")
 
@@ -37,7 +37,16 @@ class HistoryWait(DiskJob):
         self.until_s: float | None = None
 
 
-# The generator yields a DiskJob or None. The type is Any because mypy would otherwise refuse a bare `yield`.
+class LongWork(NamedTuple):
+    """A query yields this before work that can take long, so that later queries of its connection need not wait.
+
+    Queries with the same `kind` of work then run one after another, so the later ones find an index already built.
+    """
+
+    kind: str
+
+
+# The generator yields a DiskJob, a LongWork or None. Its type is Any, or mypy would refuse a bare `yield`.
 Slices = Generator[Any, None, Answer]
 # A function that runs a DiskJob in a thread, and then calls the given callback on the event loop.
 RunJob = Callable[[DiskJob, Callable[[], None]], None]

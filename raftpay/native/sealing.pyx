@@ -336,4 +336,5 @@ def packed_rows(tuple columns not None, array places not None):
 
 include "sealing_index.pxi"
 include "sealing_pages.pxi"
+include "sealing_search.pxi"
 include "sealing_syncs.pxi"

@@ -8,7 +8,8 @@ A read that accepts slightly old data is answered at once if the last round bega
 clock measures that age, so time spent suspended counts too.
 
 Queries run in short slices, and callers take turns. Between slices the event loop handles messages, heartbeats and
-payments. An exception in a query fails only that query.
+payments. The queries of a connection run in order, except that one with long work steps aside (`LongWork`). An
+exception in a query fails only that query.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from raftpay.config import LimitsConfig
 from raftpay.errors import HistoryMissingError, RaftError, StorageError
 from raftpay.lease_clock import LeaseClock
-from raftpay.ledger.slices import DiskJob, HistoryWait, RunJob
+from raftpay.ledger.slices import DiskJob, HistoryWait, LongWork, RunJob
 from raftpay.log import log_line
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection, RefusalSender
 from raftpay.wire.fair_share import FairShare
@@ -64,6 +65,8 @@ class QueryScheduler:
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         # For each connection whose queries have met missing history, the time until which they may wait for it.
         self._history_until_s: dict[CallerConnection, float] = {}
+        # For each kind of long work, the queries that have left their connection's queue for it. Only the first runs.
+        self._long: defaultdict[LongWork, deque[PendingQuery]] = defaultdict(deque)
         self._is_due = False
         self.counts, self.sizes = FairShare(), FairShare()
         # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
@@ -101,12 +104,12 @@ class QueryScheduler:
                 self._loop.call_soon(self._answer_some)
 
     def close(self) -> None:
-        for queue in self._queues.values():
+        for queue in (*self._queues.values(), *self._long.values()):
             for call, _, _ in queue:
                 self.update_counts(call, -1)
                 if call.is_open:
                     call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        for table in (self._queues, self._ready, self._heavy, self._history_until_s):
+        for table in (self._queues, self._long, self._ready, self._heavy, self._history_until_s):
             table.clear()
 
     def _answer_some(self) -> None:
@@ -122,6 +125,9 @@ class QueryScheduler:
             elif isinstance(step, HistoryWait):
                 step.until_s = self._history_until_s.setdefault(connection, self._loop.time() + HISTORY_WAIT_S)
                 self._run_job(step, partial(self._make_ready, name, connection))
+            elif isinstance(step, LongWork):
+                self._set_aside(step, queue[0])
+                self._finish(queue)
             elif isinstance(step, DiskJob):
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
@@ -149,6 +155,33 @@ class QueryScheduler:
         else:
             del self._queues[call.connection]
             self._history_until_s.pop(call.connection, None)
+
+    def _set_aside(self, work: LongWork, query: PendingQuery) -> None:
+        self._long[work].append(query)
+        self.update_counts(query[0], 1)
+        self.interruption_count += 1
+        if len(self._long[work]) == 1:
+            self._loop.call_soon(self._run_long, work)
+
+    def _run_long(self, work: LongWork) -> None:
+        """Run the queries that wait for this kind of work, for one slice of time or until one needs the disk."""
+        end = self._loop.time() + SLICE_S
+        while queue := self._long.get(work):
+            step = self._run_step(*queue[0][:2])
+            if isinstance(step, HistoryWait):
+                step.until_s = self._loop.time() + HISTORY_WAIT_S
+            if isinstance(step, DiskJob):
+                self._run_job(step, partial(self._run_long, work))
+                return
+            if step is _DONE or step not in (None, work):
+                query = queue.popleft()
+                self.update_counts(query[0], -1)
+                if isinstance(step, LongWork):
+                    self._set_aside(step, query)
+            if queue and self._loop.time() >= end:
+                self.interruption_count += 1
+                self._loop.call_soon(self._run_long, work)
+                return
 
     def _run_step(self, call: Call, steps: Iterator[DiskJob | None]) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""

@@ -186,13 +186,17 @@ class EpochOperations:
         epoch = self._machine.epoch
         try:
             self._check_may_open()
-            due = [] if epoch.is_open else self._ledger.due(self._raft.cross_checks.time_ns())
+            count, due = 0, list[str]()
+            if not epoch.is_open:
+                # After a long outage a million holds can be due. Counting them may take longer than an election.
+                self._raft.keep_alive(expects_work=True)
+                count, due = self._ledger.first_due(self._raft.cross_checks.time_ns(), _DUE_MAX)
         except (ClockError, NotLeaderError, ProtocolError) as error:
             self._refusals.refuse(call, error)
         else:
             shown = epoch if epoch.is_open else replace(epoch, time=self._restore_time())
             info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
-            opening = Opening(info, len(due), due[:_DUE_MAX])
+            opening = Opening(info, count, due)
             if (inheriting := self._pending_takeover()) is None:
                 call.answer(opening)
             else:

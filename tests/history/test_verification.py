@@ -31,6 +31,7 @@ from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.directory import DataDirectory
+from raftpay.storage.disk import RealDisk
 from raftpay_cli.root import root
 from tests.cli.usage import assert_usage_error
 from tests.history.histories import STORE, HistoryMaker, run

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterator
 
 from raftpay.config import LimitsConfig
-from raftpay.ledger.slices import as_disk_job
+from raftpay.ledger.slices import LongWork, as_disk_job
 from raftpay.server.calls import Call
 from raftpay.server.reads import QueryScheduler
 from raftpay.server.rpc_calls import RpcCall
@@ -70,6 +70,36 @@ def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> N
         await until(lambda: len(reader.responses) == 2)
 
         assert [bytes(message.result) for message in reader.messages()] == [b"\xa4read", b"\xa5known"]
+
+    run_scenario(scenario)
+
+
+def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_end() -> None:
+    async def scenario() -> None:
+        jobs, begun = [], []
+        queries = QueryScheduler("n1", lambda job, then: jobs.append(then))
+        client = Collected()
+
+        def answer(call: Call, kinds: str) -> Iterator[object]:
+            for kind in kinds:
+                yield LongWork(kind)
+            begun.append(call.message_id)
+            call.answer((yield from as_disk_job(lambda: "built")) if kinds.endswith("a") else "known")
+
+        for number, kinds in enumerate(("a", "aa", "b", "", "ba")):
+            call = RpcCall(client, number)
+            queries.add(call, answer(call, kinds), is_heavy=True)
+        await until(lambda: len(client.responses) == 2 and jobs)
+        assert (sorted(begun), queries.count) == ([0, 2, 3], 3)
+
+        jobs.pop()()
+        await until(lambda: jobs)
+        queries.close()
+        jobs.pop()()
+
+        outcomes = {one.message_id: one.error and one.error.code for one in client.messages()}
+        assert outcomes == {0: None, 1: "unavailable", 2: None, 3: None, 4: "unavailable"}
+        assert queries.count == 0
 
     run_scenario(scenario)
 

@@ -10,11 +10,13 @@ import { drawTimeline } from "./timeline.js";
 
 const PAUSE_S = 0.7;
 const TOTALS_PAUSE_S = 3;
+// The totals read every account, so a large ledger is asked less often: for at most this many accounts a second.
+const TOTALS_ACCOUNTS_PER_S = 200_000;
 // Older answers no longer count as the present, whether or not a request has failed yet.
 const FRESH_S = 6;
 
 // seen: the last answers about the cluster, with their time. failure: of the last attempt. testing: see tester.js.
-const state = { seen: null, failure: null, testing: null, isUnbalanced: false };
+const state = { seen: null, failure: null, testing: null, isUnbalanced: false, accounts: 0 };
 const openedAt = Date.now();
 const windowSeconds = () => Number(byId("window").value);
 
@@ -124,6 +126,7 @@ async function askTester() {
 async function askTotals() {
   try {
     const { items } = await ask("v1/trial-balance");
+    state.accounts = items.reduce((sum, line) => sum + line.accounts, 0);
     state.isUnbalanced = items.some((line) => !line.is_balanced);
     const { whole, add } = table({ Currency: "", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balanced: "number" });
     for (const line of items) {
@@ -168,7 +171,7 @@ if (gateway.more_paths.includes("/v1/tester")) {
   repeat(PAUSE_S, askTester);
 }
 repeat(PAUSE_S, askCluster);
-repeat(TOTALS_PAUSE_S, askTotals);
+repeat(() => Math.max(TOTALS_PAUSE_S, state.accounts / TOTALS_ACCOUNTS_PER_S), askTotals);
 startCharts(draw);
 startLedger();
 // An answer ages even while no other arrives.

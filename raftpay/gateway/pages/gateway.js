@@ -87,9 +87,9 @@ export async function signIn() {
   form.hidden = true;
 }
 
-// Runs `step` again and again while the page is visible, until it returns false.
+// Runs `step` again and again while the page is visible, until it returns false. The pause may be a function.
 export async function repeat(pause_s, step) {
   while (document.hidden || (await step()) !== false) {
-    await new Promise((resolve) => setTimeout(resolve, pause_s * 1000));
+    await new Promise((resolve) => setTimeout(resolve, (typeof pause_s === "function" ? pause_s() : pause_s) * 1000));
   }
 }

@@ -1,77 +1,172 @@
-"""An index that finds accounts by their reference or by a key-value pair of their metadata.
+"""An index that finds accounts by their reference or by a key-value pair of their metadata, in 8 bytes for each key.
 
-The index is not part of the replicated state. A node builds it at the first search and updates it at each later search,
-so a ledger that nobody searches pays nothing for it.
+The index is not part of the replicated state. A node builds it at the first search and extends it at later ones, so a
+ledger that nobody searches pays nothing for it.
+
+The accounts are divided by number into *runs*. A run is a sorted array of entries, each with the CRC-32 of a key above
+the number of an account. A search reads all runs. It gets *candidates*, which the caller must compare with the query,
+because two keys can have the same CRC, and because an entry stays when its metadata changes.
+
+A run is built in a thread, in jobs of a few milliseconds, because payments use that thread to read from disk. Keys that
+arrive later go into a second, small array. Once that has grown too long, the run is built again.
 """
 
-from bisect import bisect_left, insort
-from collections.abc import Sequence
+import re
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from heapq import merge
+from itertools import groupby
 from typing import Final
+from zlib import crc32
 
-from raftpay.ledger.fields import decode_metadata
-from raftpay.ledger.slices import Slices
+from raftpay import native
+from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.slices import LongWork, Slices, as_disk_job
+from raftpay.ledger.tables.account_columns import pack_texts, unpack_numbers
 from raftpay.ledger.tables.accounts import Accounts
 
-# An index key is a metadata (key, value) pair, or ("", reference). The two cannot clash, as no metadata key is empty.
-Key = tuple[str, str]
+# Without compiled code a run is shorter, because sorting it holds the GIL.
+RUN_ACCOUNTS: int = 65_536 if native.IS_COMPILED else 8192
+# One job in the thread reads this many accounts.
+JOB_ACCOUNTS: int = 4096 if native.IS_COMPILED else 1024
+# A search adds up to this many new accounts at once, on the event loop. For more, it builds their runs.
+NEW_ACCOUNTS_MAX: int = 256
+_BUILDING: Final = LongWork("index of accounts")
+_PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
+_ROW_BITS: Final = 32
 
-_ACCOUNTS_PER_SLICE: Final = 256
+
+def hashes_of(reference: str | None, pairs: Mapping[str, str] | None) -> list[int]:
+    """Return the hash of each key that an account with this reference and these pairs has."""
+    texts = [encode_metadata({key: value})[1:-1] for key, value in (pairs or {}).items()]
+    return [crc32(text.encode()) for text in (reference, *texts) if text]
+
+
+def entries_of(first: int, references: list[str], metadata: list[str]) -> "array[int]":
+    """Return the unsorted entries for consecutive accounts from number `first` on."""
+    if native.IS_COMPILED:
+        (names, name_ends), (texts, text_ends) = pack_texts(references), pack_texts(metadata)
+        ends = unpack_numbers("q", name_ends), unpack_numbers("q", text_ends)
+        return native.sealing.search_entries(first, names, texts, *ends)
+    keys = [(row, text.encode()) for row, text in enumerate(references, first) if text]
+    keys += [(row, pair) for row, text in enumerate(metadata, first) for pair in _PAIR.findall(text.encode())]
+    return array("Q", [crc32(key) << _ROW_BITS | row for row, key in keys])
+
+
+def _sorted(pieces: Iterable["array[int]"]) -> "array[int]":
+    entries = array("Q", b"".join(pieces))
+    return native.sealing.sorted_entries(entries) if native.IS_COMPILED else array("Q", sorted(entries))
+
+
+class _Run:
+    """The entries of the accounts in one range of numbers."""
+
+    __slots__ = ("added", "built")
+
+    def __init__(self) -> None:
+        # The sorted entries that a build has found, or None until a build has finished. Any build that begins after
+        # this object was made is complete together with `added`, which has the keys that have arrived since.
+        self.built: array[int] | None = None
+        self.added: array[int] = array("Q")
+
+    def spans(self, hashed: int, first: int) -> list[tuple["array[int]", int, int]]:
+        """Return the start and the end, in each array, of the entries with this hash from the account `first` on."""
+        assert self.built is not None
+        least, end = hashed << _ROW_BITS | first, hashed + 1 << _ROW_BITS
+        return [(one, bisect_left(one, least), bisect_left(one, end)) for one in (self.built, self.added)]
+
+
+class _Runs:
+    """Holds the runs. It does not refer to the accounts, so that their listener makes no cycle of references."""
+
+    def __init__(self) -> None:
+        self.runs: list[_Run] = []
+        # The runs cover this many accounts.
+        self.count = 0
+
+    def add(self, entries: Iterable[int]) -> None:
+        for entry in entries:
+            number = entry % (1 << _ROW_BITS) // RUN_ACCOUNTS
+            run = self.runs[number]
+            if len(run.added) > RUN_ACCOUNTS // 4:
+                self.runs[number] = _Run()
+            elif not any(_has(one, entry) for one in (run.built or (), run.added)):
+                run.added.insert(bisect_left(run.added, entry), entry)
+
+    def note_metadata(self, row: int, metadata: str) -> None:
+        if row < self.count:
+            self.add(entries_of(row, [""], [metadata]))
+
+
+def _has(entries: Sequence[int], entry: int) -> bool:
+    place = bisect_left(entries, entry)
+    return place < len(entries) and entries[place] == entry
 
 
 class AccountIndex:
-    """Maps references and metadata pairs to the numbers of the accounts that have them."""
+    """Maps the hashes of references and metadata pairs to the numbers of the accounts that may have them."""
 
     def __init__(self, accounts: Accounts) -> None:
-        self._accounts = accounts
-        # The account numbers for each key, ascending. A single number is stored without a list, to save memory.
-        self._rows: dict[Key, int | list[int]] = {}
-        # The metadata of each account as it was when the account was last indexed.
-        self._metadata: list[str] = []
+        self._accounts, self._index = accounts, _Runs()
+        accounts.on_metadata.append(self._index.note_metadata)
 
-    def rows(self, keys: Sequence[Key]) -> Slices[Sequence[int]]:
-        """Update the index, pick the key in `keys` with the fewest accounts, and return their numbers, ascending.
+    @property
+    def size_bytes(self) -> int:
+        return 8 * sum(len(run.built or ()) + len(run.added) for run in self._index.runs)
 
-        The result is the index's own list, so it is valid only until the calling generator yields again.
+    def update(self) -> Slices[None]:
+        """Bring the index up to date. `candidates` may then be used until the calling generator yields again.
+
+        If many accounts are opened meanwhile, they are left out, so that a bulk import cannot hold up a search forever.
         """
-        done = 0
-        while self._try_add():
-            done += 1
-            if not done % _ACCOUNTS_PER_SLICE:
-                yield
-        return min(map(self._of, keys), key=len)
+        accounts, index, needed = self._accounts, self._index, len(self._accounts)
+        while True:
+            first, count = index.count, len(accounts)
+            is_few = count - first <= NEW_ACCOUNTS_MAX
+            if first < count and (is_few or first < needed):
+                if not is_few:
+                    del index.runs[first // RUN_ACCOUNTS :]
+                while len(index.runs) * RUN_ACCOUNTS < count:
+                    index.runs.append(run := _Run())
+                    run.built = array("Q") if is_few else None
+                index.count = count
+                if is_few:
+                    index.add(self._entries(first, count))
+            if all(run.built is not None for run in index.runs):
+                return
+            yield _BUILDING
+            for number in range(len(index.runs)):
+                yield from self._build(number)
 
-    def _of(self, key: Key) -> list[int]:
-        rows = self._rows.get(key, [])
-        return [rows] if isinstance(rows, int) else rows
+    def _build(self, number: int) -> Slices[None]:
+        run, first = self._index.runs[number], number * RUN_ACCOUNTS
+        if run.built is None:
+            last, pieces = min(first + RUN_ACCOUNTS, self._index.count), list["array[int]"]()
+            for at in range(first, last, JOB_ACCOUNTS):
+                pieces.append((yield from as_disk_job(partial(self._entries, at, min(at + JOB_ACCOUNTS, last)))))
+            built = yield from as_disk_job(partial(_sorted, pieces))
+            # If another search has built the run meanwhile, `added` may rely on what that one found.
+            run.built = built if run.built is None else run.built
 
-    def _try_add(self) -> bool:
-        """Index one new or changed account. Return False if the index is already up to date."""
-        accounts, row = self._accounts, len(self._metadata)
-        if row < len(accounts):
-            self._metadata.append("")
-            if reference := accounts.details.reference(row):
-                self._add(("", reference), row)
-        elif accounts.stale:
-            row = accounts.stale.popitem()[0]
-        else:
-            return False
-        before, now = decode_metadata(self._metadata[row]).items(), decode_metadata(accounts.metadata_of(row)).items()
-        self._metadata[row] = accounts.metadata_of(row)
-        for key in before:
-            if key not in now:
-                self._remove(key, row)
-        for key in now:
-            if key not in before:
-                self._add(key, row)
-        return True
+    def _entries(self, first: int, last: int) -> "array[int]":
+        """Return the entries for the accounts [first, last) as they are now. Any thread may call this."""
+        details = self._accounts.details
+        references, metadata = details.references_between(first, last), details.metadata_between(first, last)
+        if changed := dict(self._accounts.changed_metadata.items(first, last)):
+            metadata = [changed.get(row, text) for row, text in enumerate(metadata, first)]
+        return entries_of(first, references, metadata)
 
-    def _add(self, key: Key, row: int) -> None:
-        rows = self._of(key)
-        insort(rows, row)
-        self._rows[key] = rows if len(rows) > 1 else row
-
-    def _remove(self, key: Key, row: int) -> None:
-        rows = self._of(key)
-        del rows[bisect_left(rows, row)]
-        if not rows:
-            del self._rows[key]
+    def candidates(self, hashes: Sequence[int], first: int) -> Iterator[int]:
+        """Yield, in ascending order from `first` on, the numbers of the accounts that may have all these keys."""
+        for run in self._index.runs[first // RUN_ACCOUNTS :]:
+            built, added = min(
+                (run.spans(hashed, first) for hashed in hashes),
+                key=lambda spans: sum(end - start for _, start, end in spans),
+            )
+            if built[1] < built[2] or added[1] < added[2]:
+                ordered = merge(
+                    *(map(entries.__getitem__, range(start, end)) for entries, start, end in (built, added))
+                )
+                yield from (entry % (1 << _ROW_BITS) for entry, _ in groupby(ordered))

@@ -6,7 +6,6 @@ valid while new transfers arrive and old ones leave memory.
 """
 
 import re
-from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, get_args
 
@@ -17,8 +16,9 @@ from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import date_of
 from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
-from raftpay.ledger.query.account_index import AccountIndex
+from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
+from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.query.report_queries import PartialSum, value_page
 from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader, related_ids
 from raftpay.ledger.records import (
@@ -38,12 +38,12 @@ from raftpay.ledger.records import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.ledger.reports import BalancesQuery, ValueQuery
+from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, ValueQuery
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import NOTE, PENDING, VOID, LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed_history import AccountRow, AccountRows, BalancedRow, RowQuery
-from raftpay.ledger.slices import Answer, Slices
+from raftpay.ledger.slices import Answer, LongWork, Slices
 from raftpay.ledger.system_rows import hold_id, is_successor, note_details
 from raftpay.ledger.tables.holds import STATUS_NAMES
 from raftpay.ledger.tables.ledger_tables import LedgerTables
@@ -155,7 +155,8 @@ class Queries:
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
         self._tables = tables
         self._history = history
-        self._index = AccountIndex(tables.accounts)
+        self._order = IdOrder(tables.accounts.ids)
+        self._lister = AccountLister(tables.accounts, self._order, METADATA_PER_PAGE_MAX)
         self._status = TransferStatusReader(tables, history)
 
     def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
@@ -200,7 +201,7 @@ class Queries:
         check_limit(query.limit)
         first, accounts = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0, self._tables.accounts
         account, states, size = accounts.rows.get(query.account_id), dict[str, HoldState](), 0
-        if query.account_id and account is None:
+        if query.account_id and (account is None or not self._has_open_holds(account)):
             return Page([])
 
         def take(row: LedgerRow) -> bool:
@@ -214,6 +215,11 @@ class Queries:
         holds = filter(None, (yield from self._history.lookup(list(states))))
         records = [states[hold.id].applied_to(self.record_of(hold, "")) for hold in holds]
         return Page(records, write_cursor(_HOLDS, rest, newest_first=False))
+
+    def _has_open_holds(self, account: int) -> bool:
+        accounts = self._tables.accounts
+        is_reserved = accounts.debits_pending[account] or accounts.credits_pending[account]
+        return bool(is_reserved) or account in self._tables.pendings.empty_holds
 
     def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
         """Return the transaction with each id, or None if it is unknown or none of its accounts has the prefix."""
@@ -386,40 +392,9 @@ class Queries:
         check_limit(query.limit)
         if query.status is not None and query.status not in get_args(AccountStatus):
             raise ValueError(f"status: found {query.status!r}, expected one of {', '.join(get_args(AccountStatus))}")
-        accounts = self._tables.accounts
-        cursor = read_cursor(query.cursor, _ACCOUNTS, newest_first=False)
-        keys = [pair for pair in (query.metadata or {}).items() if pair[0]]
-        keys += [("", query.reference)] if query.reference else []
-        rows = (yield from self._index.rows(keys)) if keys else range(len(accounts))
-
-        def is_asked_for(row: int) -> bool:
-            return (
-                accounts.ids[row].startswith(query.prefix)
-                and (query.currency is None or accounts.currencies[row] == query.currency)
-                and (query.status is None or accounts.status(row) == query.status)
-                and (query.reference is None or accounts.details.reference(row) == query.reference)
-                and (not query.metadata or _has_pairs(accounts.metadata_of(row), query.metadata))
-            )
-
-        if keys and is_limited:
-            candidates, matches = rows[bisect_left(rows, cursor or 0) :], list[int]()
-            for first in range(0, len(candidates), ROWS_PER_SLICE):
-                matches += filter(is_asked_for, candidates[first : first + ROWS_PER_SLICE])
-                if len(matches) > query.limit:
-                    break
-                yield
-            rows = matches
-        found: list[int] = []
-        place, size = bisect_left(rows, cursor or 0), 0
-        for row in rows[place : place + (TRANSFERS_PER_PAGE_MAX if keys else ROWS_PER_PAGE_MAX)]:
-            place += 1
-            if is_asked_for(row):
-                found.append(row)
-                size += len(accounts.metadata_of(row))
-                if len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
-                    break
-        next_cursor = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
-        return Page([accounts.record(row) for row in found], next_cursor)
+        first = read_cursor(query.cursor, _ACCOUNTS, newest_first=False) or 0
+        records, rest = yield from self._lister.page(query, first, is_limited=is_limited)
+        return Page(records, write_cursor(_ACCOUNTS, rest, newest_first=False))
 
     def related_transfers(self, transfer_id: str, prefix: str = "") -> Slices[list[TransferRecord]]:
         """Return all transfers of the same payment as `transfer_id`: its hold, captures, refunds and so on.
@@ -439,10 +414,12 @@ class Queries:
         return Page([self.record_of(row, "") for row in rows if row.amount], cursor)
 
     def partial_sum(self, query: BalancesQuery, end: LedgerPosition, names: tuple[str, str]) -> PartialSum:
-        return PartialSum(self._tables, self._history, query, end, names)
+        return PartialSum(self._tables, self._history, query, end, names, order=self._order)
 
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
-        return trial_balance(self._tables.accounts, self._tables.transfers)
+        if len(self._tables.accounts) > PART_WORK_MAX:
+            yield LongWork("trial balance")
+        return (yield from trial_balance(self._tables.accounts, self._tables.transfers))
 
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False

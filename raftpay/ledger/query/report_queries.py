@@ -20,6 +20,7 @@ from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import DAY_MAX, Calendar, day_number
 from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
+from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.reports import BalancesQuery, SumProgress, ValueQuery
 from raftpay.ledger.row import MOVES_NOTHING, LedgerRow
 from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, Balances, Moves, RowQuery, ValueKey
@@ -128,6 +129,8 @@ _STEP: Final = 2048
 _LOOKUP_WORK: Final = 128
 # One reply to a sum of balances ends once it has this many totals, one for each group and currency.
 _LINES_MAX: Final = 2048
+# Skipping this many accounts that lack the prefix costs as much as adding one.
+_SKIPPED_PER_WORK: Final = 8
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
@@ -145,12 +148,15 @@ class PartialSum:
         query: BalancesQuery,
         end: LedgerPosition,
         names: tuple[str, str],
+        *,
+        order: IdOrder,
     ) -> None:
         if query.account_id and query.prefix:
             raise ValueError("account_id: found a prefix too, expected only one of them")
         if query.value_date and query.at != TIME_MAX:
             raise ValueError("value_date: found `at` too, expected only one of them")
         self._tables, self._history, self._end = tables, history, end
+        self._order, self._prefix = order, query.prefix
         self._day = None if query.value_date is None else day_number(query.value_date)
         self._time = query.at if self._day is None else Calendar.of(tables.settings.values).end_of(self._day)
         self._time = min(max(0, self._time), TIME_MAX)
@@ -226,12 +232,23 @@ class PartialSum:
         Subtracting costs 1 for each row since `at.row`, and each lookup costs `rows_per_lookup`.
         """
         lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
-        for first in range(at.account, self._accounts.stop, _STEP):
-            if lookups_max <= 0:
-                break
-            lookups_max -= self._count(first, min(first + _STEP, self._accounts.stop))
+        first, stop = at.account, self._accounts.stop
+        while first < stop and lookups_max > 0:
+            few = yield from self._try_few(first)
+            end = few[0] if few else min(first + _STEP, stop)
+            lookups_max -= len(few[1]) if few else self._count(first, end)
+            first = end
             yield
         return lookups_max > 0
+
+    def _try_few(self, first: int) -> Slices[tuple[int, list[int]] | None]:
+        """If few of the next accounts have the prefix, return the number at which those end, and the few."""
+        found = yield from self._order.try_find(self._prefix, first, self._accounts.stop)
+        return found if found and len(found[1]) <= _STEP // _SKIPPED_PER_WORK else None
+
+    def _skip(self, first: int, end: int) -> int:
+        self._work_left -= 1 + (end - first) // _SKIPPED_PER_WORK
+        return end
 
     def _count(self, first: int, end: int) -> int:
         counted = new_sums(self._tables.accounts, self._groups)
@@ -244,12 +261,17 @@ class PartialSum:
             # Subtract _STEP more rows than arrive during each yield, so that the sum catches up under any write load.
             behind_max = max(0, len(transfers) - at.row - _STEP)
             yield
+            few = yield from self._try_few(at.account)
             while len(transfers) - at.row > behind_max and self._has_room:
                 end = self._take(at.row, len(transfers))
                 for moves in (yield from self._moves(at.row, end)):
                     self.sums.subtract(moves, at.account, stop)
                 at.row = end
-            if at.row == len(transfers):
+            if at.row == len(transfers) and few:
+                at.account = self._skip(at.account, few[0])
+                for account in few[1]:
+                    self.sums.add_present(account, account + 1)
+            elif at.row == len(transfers):
                 first, at.account = at.account, self._take(at.account, stop)
                 self.sums.add_present(first, at.account)
 
@@ -262,8 +284,11 @@ class PartialSum:
     def _look_up(self, at: SumProgress) -> Slices[None]:
         ids = self._tables.accounts.ids
         while at.account < self._accounts.stop and self._has_room:
-            end = self._take(at.account, self._accounts.stop)
-            for account in range(at.account, end) if self._count(at.account, end) else ():
+            if few := (yield from self._try_few(at.account)):
+                end = self._skip(at.account, few[0])
+            else:
+                end = self._take(at.account, self._accounts.stop)
+            for account in few[1] if few else range(at.account, end) if self._count(at.account, end) else ():
                 if self._groups.name_of(ids[account]) is not None:
                     self.sums.add(account, (1, *(yield from self._balances_before(account, at.row))))
                     self._work_left -= _LOOKUP_WORK

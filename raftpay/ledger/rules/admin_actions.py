@@ -86,7 +86,8 @@ def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> Op
         return OperatorResult.METADATA_INVALID
     accounts.save(row)
     accounts.changed_metadata[row] = text = encode_metadata(pairs)
-    accounts.stale[row] = None
+    for listener in accounts.on_metadata:
+        listener(row, text)
     tables.note(NoteKind.METADATA, row, NoteDetails(time), text)
     return OperatorResult.DONE
 

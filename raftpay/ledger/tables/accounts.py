@@ -10,7 +10,7 @@ so that views of earlier moments stay right (account_views.py).
 
 import sys
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -82,9 +82,9 @@ class Accounts:
         "guards",
         "ids",
         "limits",
+        "on_metadata",
         "rows",
         "saved",
-        "stale",
         "stamps",
         "view_number",
     )
@@ -111,8 +111,8 @@ class Accounts:
         self.first_rows = array("q")
         # The current metadata, by account number, for accounts whose metadata has changed since the opening.
         self.changed_metadata = SparseColumn[str]()
-        # The accounts whose metadata has changed since the search index last read it. This is not replicated state.
-        self.stale: dict[int, None] = {}
+        # Each of these is called with an account's number and its new metadata. The search index listens here.
+        self.on_metadata: list[Callable[[int, str], None]] = []
         # Balances are in minor units, from 0 to 2^63-1. On each side, pending plus posted also stays in that range.
         self.debits_pending = array("q")
         self.debits_posted = array("q")
