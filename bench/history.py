@@ -4,10 +4,13 @@ One history is filled with transfers, holds, posts and reversals, while the thir
 and random ids in turn, so each kind of id meets an index of the full size. Then the third node is wiped and fetches it
 all. Whatever is timed is compared in turns with a young cluster, so that a busy machine slows both alike. It needs
 400 bytes of disk for each transfer, in the current directory.
+
+`--refill-from 1000000 --transfers 30000000` measures only how long a wiped node takes to vote, and to have all history.
 """
 
 import argparse
 import random
+import shutil
 import statistics
 import sys
 import tempfile
@@ -123,8 +126,8 @@ class Ledger:
         self.wait_back(name)
         return time.perf_counter() - began_s, processor_s(self.cluster, name)
 
-    def wait_back(self, name: str) -> None:
-        """Wait until the node votes and has applied all."""
+    def wait_back(self, name: str, *, needs_history: bool = True) -> None:
+        """Wait until the node votes and has applied all, and with `needs_history` until it has all history."""
         cluster = self.cluster
         index = max(
             cluster.wait_answer(other, timeout_s=DEADLINE_S).applied_index for other in self.running if other != name
@@ -134,6 +137,7 @@ class Ledger:
             and status.is_voter
             and status.leader
             and status.applied_index >= index
+            and not (needs_history and status.history)
         ):
             if name in cluster.died():
                 raise RuntimeError(cluster.describe_death(name))
@@ -219,13 +223,52 @@ def time_searches(young: Ledger, old: Ledger, where: str) -> None:
         )
 
 
+def time_refill(ledger: Ledger, name: str) -> tuple[float, float]:
+    """Wipe a stopped node and start it. Returns the seconds until it votes, and until it has all history."""
+    aside = put_aside(ledger.cluster.config, name, leader_within_s=DEADLINE_S)
+    assert aside is not None
+    shutil.rmtree(aside)
+    began_s = time.perf_counter()
+    ledger.cluster.start_node(name)
+    ledger.wait_back(name, needs_history=False)
+    vote_s = time.perf_counter() - began_s
+    ledger.wait_back(name)
+    return vote_s, time.perf_counter() - began_s
+
+
+def compare_refills(kinds: Sequence[str], sizes: Sequence[int]) -> None:
+    """The nodes are restarted first, so that at each size the leader's snapshot is followed by little log."""
+    votes_s = []
+    with new_ledger() as ledger:
+        ledger.stop(wiped := ledger.follower())
+        for size in sizes:
+            ledger.fill(kinds, size)
+            ledger.settle()
+            for name in ledger.running:
+                ledger.stop(name)
+                ledger.cluster.start_node(name)
+                ledger.cluster.wait_leader(timeout_s=DEADLINE_S)
+            turns = []
+            for _ in range(RESTARTS):
+                turns.append(time_refill(ledger, wiped))
+                ledger.stop(wiped)
+            vote_s, complete_s = map(statistics.median, zip(*turns, strict=True))
+            votes_s.append(vote_s)
+            say(
+                f"a wiped node votes after {vote_s:.2f} s with {ledger.payments.count:,} transfers, and has all "
+                f"history after {complete_s:.1f} s"
+            )
+    say(f"the vote takes {votes_s[-1] / votes_s[0]:.2f} times as long at the larger size (goal: at most 1.5)")
+
+
 def refill(old: Ledger, name: str) -> None:
-    put_aside(old.cluster.config, name, leader_within_s=DEADLINE_S)
     megabytes, limit = old.size_bytes("archive/*") / 1e6, old.cluster.config.snapshot.fetch_rate_bytes_max / 1e6
-    seconds, used_s = old.start(name)
+    vote_s, seconds = time_refill(old, name)
+    used_s = processor_s(old.cluster, name)
     say(
-        f"a wiped node fetches {megabytes:,.0f} MB in {seconds:.0f} s, with {used_s:.0f} s of its processor: "
-        f"{megabytes / seconds / limit:.2f} of the {limit:.0f} MB/s that fetch_rate_bytes_max allows"
+        f"a wiped node votes after {vote_s:.1f} s. It fetches {megabytes:,.0f} MB in {seconds:.0f} s, with "
+        f"{used_s:.0f} s of its processor: {megabytes / seconds / limit:.2f} of the {limit:.0f} MB/s that "
+        "fetch_rate_bytes_max allows"
     )
 
 
@@ -335,8 +378,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.history", description=__doc__)
     parser.add_argument("--transfers", type=int, default=50 * MILLION, help="how many (50,000,000)")
     parser.add_argument("--ids", choices=KINDS, help="only this kind of ids")
+    parser.add_argument("--refill-from", type=int, metavar="COUNT", help="only time refills, at this size and the full")
     arguments = parser.parse_args()
     kinds, total = KINDS if arguments.ids is None else (arguments.ids,), arguments.transfers
+    if arguments.refill_from:
+        compare_refills(kinds, (arguments.refill_from, total))
+        return 0
     with new_ledger() as old:
         old.stop(absent := old.follower())
         grow(old, kinds, total)

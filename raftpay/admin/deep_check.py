@@ -13,7 +13,8 @@ from itertools import combinations
 from pathlib import Path
 from typing import Final
 
-from raftpay.errors import StorageError
+from raftpay.errors import HistoryMissingError, StorageError
+from raftpay.history.missing import check_complete
 from raftpay.history.parquet.store import ParquetStore, TableStore
 from raftpay.history.verification import SegmentFinding, check_archive, no_cross_check, no_rows
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -33,7 +34,7 @@ class ArchiveCheck:
 
     node: str
     path: Path
-    # The cluster id from the directory's identity file. If that file is unreadable, this is "" and `replay` is None.
+    # The cluster id from the directory's identity file. If nothing can be checked, this is "" and `replay` is None.
     cluster_id: str = ""
     findings: list[SegmentFinding] = field(default_factory=list)
     # The problems in recent history, which is not archived yet and exists only in the snapshot and journal.
@@ -41,6 +42,8 @@ class ArchiveCheck:
     replay: ReplayResult | None = None
     # The reason why the history could not be checked to the end, or None.
     problem: str | None = None
+    # True if nothing was checked, because the node is still fetching its history.
+    is_partial: bool = False
 
     @property
     def rows(self) -> int:
@@ -142,7 +145,11 @@ def check_deeply(
 
 def _opened(node: str, path: Path) -> ArchiveCheck:
     try:
-        return ArchiveCheck(node, path, read_identity(path)[0])
+        cluster_id = read_identity(path)[0]
+        check_complete(RealDisk(path), path, "Check it again when `raftpay node ready` succeeds")
+        return ArchiveCheck(node, path, cluster_id)
+    except HistoryMissingError as error:
+        return ArchiveCheck(node, path, problem=str(error), is_partial=True)
     except StorageError as error:
         return ArchiveCheck(node, path, problem=str(error))
 

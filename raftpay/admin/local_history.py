@@ -12,6 +12,7 @@ from raftpay.history.chain import DERIVED_FOLDER, FOLDER, Manifest, is_catalog, 
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.columns import SegmentColumns, genesis
 from raftpay.history.index.catalog import read_catalog
+from raftpay.history.missing import READER_ADVICE, check_complete, is_partial
 from raftpay.history.parquet.store import ParquetStore
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.replay import last_entry, replay
@@ -48,8 +49,8 @@ def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str |
     """Choose the local data directory to read: that of `node`, or else that of the member with the most history.
 
     The leader is preferred. If its directory is not on this machine, the member with the longest journal is chosen. A
-    removed node is read only if `node` names it. Raises ConfigError if there is no such node, or no directory on this
-    machine.
+    node that still fetches history comes last, and a removed one is read only if `node` names it. Raises ConfigError if
+    there is no such node, or no directory on this machine.
     """
     members = view.data_directories(in_file)
     known = members if node is None else {**in_file, **members}
@@ -63,6 +64,7 @@ def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str |
             f"no member's data directory is on this machine: {', '.join(map(str, wanted.values()))}. "
             "Run this where a node runs, or pass a copy of its directory with --data"
         )
+    here = {name: path for name, path in here.items() if not is_partial(RealDisk(path))} or here
     if view.leader is not None and view.leader.name in here:
         return here[view.leader.name]
     return max(here.values(), key=lambda path: last_entry(path, read_identity(path)[0]))
@@ -82,6 +84,7 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     """
     cluster_id, _ = read_identity(path)
     disk = RealDisk(path)
+    check_complete(disk, path, READER_ADVICE)
     # Find the newest segment on disk before reading the manifests. In the other order, a segment that a running node
     # seals in between would look like a gap.
     names = [f"{FOLDER}/{name}" for name in disk.list(FOLDER)]
@@ -129,6 +132,7 @@ def known_history(
     snapshot or journal cannot be read.
     """
     cluster_id, _ = read_identity(path)
+    check_complete(RealDisk(path), path, READER_ADVICE)
     for _ in range(_TRIES_MAX):
         made = replay(
             path,

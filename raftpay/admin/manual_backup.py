@@ -35,11 +35,15 @@ def back_up(
         return _applied(seen, peers, deadline_s, certificate)
 
     peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
-    if problem := wait_for(catch_up_problem, seen.address, deadline_s=deadline_s, certificate=certificate):
+    if problem := wait_for(_lag, seen.address, deadline_s=deadline_s, certificate=certificate):
         raise NotCommitted(f"{seen.name} ({seen.address}): {problem}. No backup was made")
     if (status := probe(seen.address, certificate=certificate)) is not None:
         _check_is_no_copy(status)
     return take_backup(path, open_target(), applied)
+
+
+def _lag(address: str, *, timeout_s: float, certificate: Path | None) -> str:
+    return catch_up_problem(address, timeout_s=timeout_s, certificate=certificate, needs_history=False)
 
 
 def _check_is_no_copy(status: NodeStatus) -> None:
@@ -50,11 +54,12 @@ def _check_is_no_copy(status: NodeStatus) -> None:
 def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SurveyedNode, Path]:
     """Choose the local node to back up: the most up-to-date follower, or else the leader.
 
-    Followers are preferred, because a backup reads a lot and the leader is the busiest node.
+    Followers are preferred, because a backup reads a lot and the leader is the busiest node. A node that lacks history
+    comes last: it can make a backup only if the target has that history already.
     """
     paths = view.data_directories(in_file)
     here = [
-        (node.status.role != "leader", node.status.applied_index, node.name, node)
+        (node.status.history is None, node.status.role != "leader", node.status.applied_index, node.name, node)
         for node in view.nodes
         if node.status is not None and node.name in paths and is_directory_of(paths[node.name], node.name)
         if wanted in (None, node.name)
@@ -64,14 +69,14 @@ def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None
             "no running member's data directory is" if wanted is None else f"{wanted} does not run, or its data is not"
         )
         raise ConfigError(f"{which} on this machine. Run this where a node runs")
-    *_, name, node = max(here, key=lambda found: found[:3])
+    *_, name, node = max(here, key=lambda found: found[:4])
     return node, paths[name]
 
 
 def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedState:
     started_s = time.monotonic()
     # Once the node has caught up, it has applied everything that was acknowledged before this call.
-    problem = wait_for(catch_up_problem, node.address, deadline_s=deadline_s, certificate=certificate)
+    problem = wait_for(_lag, node.address, deadline_s=deadline_s, certificate=certificate)
     if not problem:
         left_s = max(ANSWER_TIMEOUT_S, deadline_s - (time.monotonic() - started_s))
         digest = ask(node.address, Operations.state_digest, DigestAt(), timeout_s=left_s, certificate=certificate)

@@ -13,9 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftpay.admin.discovery import survey_cluster
+from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError, LocalClusterError
+from raftpay.history.missing import is_partial
 from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
 
@@ -29,8 +30,8 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
     """Move a node's data aside and leave an empty directory. Returns the new path, or None if there was no data.
 
     `leader_within_s` is how long to wait for another node to lead with a majority; None means that no leader is
-    required. Raises LocalClusterError if no node leads by then, DataDirectoryError if the node is running, and
-    StorageError.
+    required. Raises LocalClusterError if no node leads or no other has all history by then, DataDirectoryError if the
+    node is running, and StorageError.
     """
     path = config.node(name).data
     with lock_if_unused(path) as is_unused:
@@ -95,17 +96,30 @@ def _unused(aside: Path) -> Path:
     return aside
 
 
+def _has_other_history(view: ClusterSurvey, name: str) -> bool:
+    """Return whether a member other than `name` has all history, at least up to the leader's snapshot."""
+    assert view.leader is not None
+    others = (node.status for node in view.nodes if node.is_member and node.name != name)
+    return any(one and one.history is None and one.applied_index >= view.leader.snapshot_index for one in others)
+
+
 def _wait_served(config: ClusterConfig, name: str, within_s: float) -> None:
-    """Wait until another node leads. Without a leader to refill it from, this node's data may be the last copy."""
+    """Wait until another node leads, and one has all history. Otherwise this node's data may be the last copy."""
     addresses = {node.name: node.client for node in config.nodes.values()}
     deadline = time.monotonic() + within_s
     while True:
         view = survey_cluster(addresses, cluster_id=config.cluster_id, certificate=config.certificate)
-        if view.leader is not None and view.leader.name != name:
+        is_led = view.leader is not None and view.leader.name != name
+        if is_led and (_has_other_history(view, name) or is_partial(RealDisk(config.node(name).data))):
             return
         if time.monotonic() >= deadline:
             break
         time.sleep(_PAUSE_S)
+    if is_led:
+        raise LocalClusterError(
+            f"{name} may have the last copy of the history, because no other node that answers has all of it yet. "
+            "Nothing was put aside: start it again, and wait until `raftpay node ready` succeeds for the others"
+        )
     others = [node for node in view.nodes if node.is_member and node.name != name]
     seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'up, but does not lead'}" for node in others)
     raise LocalClusterError(

@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from raftpay.errors import ConfigError, NotCommitted, ProtocolError
 from raftpay.health.status_checks import why_not_ready
 from raftpay.protocol import LookupRequest, NodeStatus, Operation, Operations, Reply, Request, RequestType, Token
@@ -73,8 +75,13 @@ def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None
     return _SILENT if answer is None else ""
 
 
-def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Return why this node has not caught up, or "" if it is a member, knows a leader and has applied all commits."""
+def catch_up_problem(
+    address: str, *, timeout_s: float, certificate: Path | None = None, needs_history: bool = True
+) -> str:
+    """Return why this node has not caught up, or "" if it is a member, knows a leader and has applied all commits.
+
+    With `needs_history`, it must also have all sealed history.
+    """
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
@@ -84,7 +91,9 @@ def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
-    why = why_not_ready(status, is_current=is_current)
+    why = why_not_ready(status if needs_history else replace(status, history=None), is_current=is_current)
+    if why and status.history is not None:
+        why += f" ({status.history.progress})"
     return why and (status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`")
 
 

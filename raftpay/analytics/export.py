@@ -44,6 +44,7 @@ from raftpay.client.live_ledger import not_live_warning, staleness_warning
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected, StorageError
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.columns import ACCOUNTS, SegmentColumns, segment_of
+from raftpay.history.missing import READER_ADVICE, check_complete
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import TIME_MAX
 from raftpay.protocol import NodeStatus
@@ -109,6 +110,7 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
     cluster_id, _ = read_identity(path)
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
     for tries_left in reversed(range(_TRIES_MAX)):
+        check_complete(OverlayDisk(path), path, READER_ADVICE)
         with ExitStack() as opened:
             try:
                 replica = opened.enter_context(closing(Replica.open(OverlayDisk(path), options)))

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import StrEnum
 from pathlib import Path
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -25,6 +26,7 @@ from raftpay.backup.repository import BackupHistory, BackupRepository, open_back
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
 from raftpay.failover.restore import RestoreSummary, restore_into
+from raftpay.history.missing import check_complete, is_partial
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery, TransferRecord
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -42,6 +44,12 @@ from raftpay.storage.journal_format import without_advice
 from raftpay.storage.marker_files import check_not_diverged
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore
+
+_PARTIAL_ADVICE: Final = (
+    "Start the surviving nodes: without a leader they still fetch history from each other. Stop them once `raftpay "
+    "status` shows that this one has it all, and plan again. If none has it, `raftpay restore` the backup, and bring "
+    "back the last payments with `raftpay reconcile --old` and this directory"
+)
 
 
 class Survivor(Struct, frozen=True, kw_only=True):
@@ -94,7 +102,7 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
             raise Rejected(
                 f"these directories are not from one cluster: {of}. Name the directories of one cluster only"
             )
-        best, committed_index = best_log(list(logs.values()))
+        best, committed_index = best_log([logs[path] for path in sorted(logs, key=_lacks_history)])
         survivors = {log: _describe(path, log) for path, log in logs.items()}
         ((cluster_id, bootstrap_id),) = found
         return DiskSurvey(
@@ -107,8 +115,12 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
         )
 
 
+def _lacks_history(path: Path) -> bool:
+    return is_partial(OverlayDisk(path))
+
+
 def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
-    """Return the log to recover from, and the highest index that any of the logs knows to be committed."""
+    """Return the log to recover from, the first among equals, and the highest index known to be committed."""
     # Only logs that have the highest entry known to be committed qualify; they have all earlier entries too. Among
     # them, the highest last term and then the highest index wins, as in an election (Raft paper 5.4.1).
     proof = max(logs, key=lambda log: log.journal.committed_index).journal
@@ -271,6 +283,7 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
             f"these are the disks of {names}, a majority of the voters, so nothing is lost. Unless another "
             "cluster has replaced this one, start these nodes with their disks and the others with empty ones"
         )
+    check_complete(OverlayDisk(Path(found.best.path)), found.best.path, _PARTIAL_ADVICE)
     with surviving_ledger(found, sizes, to_index=to_index) as state:
         plan = RecoveryPlan(
             found=found,

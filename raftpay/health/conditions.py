@@ -204,12 +204,22 @@ CONDITIONS: Final = {
         when="Also if it hangs, or keeps restarting.",
         cause=Cause.NODE_DOWN,
     ),
+    "history_incomplete": HealthCondition(
+        "{node} is still fetching history",
+        Alert("HistoryIncomplete", "30m"),
+        "Wait for `raftpay node ready --name {node}`, and keep the other nodes' data and the backup until then. If it "
+        "makes no progress, start a node that has the history, or repair the way to the backup.",
+        when="It was rebuilt, added or restored with `--lazy`. It may vote already.",
+        effect="It is no copy of the history. While it leads, requests that need old transfers wait or are refused.",
+        check=status_checks.history_incomplete,
+    ),
     "spare_unusable": HealthCondition(
         "a spare cannot take over",
         Alert("SpareUnusable", "5m"),
         "Repair it and start it, with or without its disk. If its machine is lost, run `raftpay member replace OLD "
         "--with NAME=HOST`, or give it up with `raftpay member remove OLD`.",
-        when="It has been silent, behind, or without the backup target for 30 s. A replaced voter is a spare too.",
+        when="It has been silent, behind, or without history or the backup target for 30 s. A replaced voter is a "
+        "spare too.",
         effect="It would not replace the next voter that fails. While it is down, an upgrade cannot finish.",
         check=lambda status: status.spare_problem if status.leads else "",
     ),

@@ -73,6 +73,14 @@ def maintenance(status: NodeStatus) -> str:
     return f"{told}: {pause.reason}" if pause.reason else told
 
 
+def history_incomplete(status: NodeStatus) -> str:
+    if (history := status.history) is None:
+        return ""
+    said = [f"It has {history.progress}" + (f", the last from {history.source}" if history.source else "")]
+    said += ["It applies no payments until more has arrived"] * history.is_holding_up_log
+    return ". ".join([*said, f"It says: {history.problem}"] if history.problem else said)
+
+
 def cannot_back_up(status: NodeStatus) -> str:
     return f"It says: {status.shipping.failure}" if status.shipping and status.shipping.failure else ""
 
@@ -179,6 +187,8 @@ def why_not_ready(status: NodeStatus, *, is_current: bool, is_leader_refusing: b
         return "it does not vote yet"
     if status.leader is None:
         return "it knows no leader"
+    if status.history is not None:
+        return "it is still fetching history"
     if is_leader_refusing:
         return "the leader takes no payments"
     return "" if is_current else "it is catching up, or has no leader with a majority"

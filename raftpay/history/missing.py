@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from raftpay.errors import CorruptionError, DamagedFileError
+from raftpay.errors import CorruptionError, DamagedFileError, HistoryMissingError
 from raftpay.history.chain import FOLDER, number_in
 from raftpay.history.files import publish
 from raftpay.history.index.id_ranges import IdRange, RangeUnion, SortableId, is_any_within, sortable
@@ -33,6 +33,7 @@ from raftpay.storage.snapshots import (
 )
 
 MARKER: Final = f"{FOLDER}/missing{LIST_SUFFIX}"
+READER_ADVICE: Final = "Use the directory of another node, or wait until `raftpay node ready` succeeds for this one"
 # A read asks for at most this many segments at a time, the newest first.
 ASKED_MAX: Final = 4
 # A search for the segments that may have an id skips this many at once.
@@ -42,6 +43,12 @@ _BLOCK_SEGMENTS: Final = 256
 def is_partial(disk: Disk) -> bool:
     """Return whether the data directory still lacks some of its ledger's history."""
     return disk.exists(MARKER)
+
+
+def check_complete(disk: Disk, place: object, advice: str) -> None:
+    """Raise HistoryMissingError if the data directory, which is at `place`, still lacks some history."""
+    if is_partial(disk):
+        raise HistoryMissingError(0, f"{place}: its node has not fetched all history yet. {advice}")
 
 
 def mark_partial(disk: Disk, files: Sequence[StateFile]) -> Steps:

@@ -337,7 +337,7 @@ class LocalCluster:
         deadline = time.monotonic() + _ELECTION_S_MAX
         while True:
             own, statuses = self.probe(name), [self.probe(other) for other in self.names if other != name]
-            voters = [one for one in statuses if one and one.is_voter]
+            voters = [one for one in statuses if one and one.is_voter and one.history is None]
             voters = [one for one in voters if own is None or own.founding_id in (0, one.founding_id)]
             by_leader = [[one.name for one in voters if one.leader == leader] for leader in self.names]
             if len(found := max(by_leader, key=len)) >= needed or len(voters) < needed or time.monotonic() > deadline:
@@ -354,7 +354,8 @@ class LocalCluster:
         needed = (len(self.names) - len(self.config.spares)) // 2 + 1
         if not force and len(others := self._other_copies(name, needed)) < needed:
             raise LocalClusterError(
-                f"{name} was not wiped, because the ledger could be lost: {needed} other voters must have a leader, "
+                f"{name} was not wiped, because the ledger could be lost: {needed} other voters must have a leader "
+                "and all history, "
                 f"found {', '.join(others) or 'none'}. Start the others and let them catch up, or force it (--force)"
             )
         if self.pid(name) is not None:

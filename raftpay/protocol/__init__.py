@@ -84,6 +84,7 @@ from raftpay.protocol.requests import TransfersRequest as TransfersRequest
 from raftpay.protocol.requests import ValueDatesRequest as ValueDatesRequest
 from raftpay.protocol.requests import WaivedLoss as WaivedLoss
 from raftpay.protocol.status import ExpiringClient as ExpiringClient
+from raftpay.protocol.status import HistoryInfo as HistoryInfo
 from raftpay.protocol.status import NodeStatus as NodeStatus
 from raftpay.protocol.status import PeerInfo as PeerInfo
 from raftpay.protocol.status import ScrubInfo as ScrubInfo

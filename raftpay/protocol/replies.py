@@ -46,6 +46,8 @@ class MemberInfo(Struct, frozen=True):
     command_version: int = 0
     # Why this member is much slower than the others, such as a slow disk or slow links, or "" if it is not.
     sickness: str = ""
+    # True if the member is known to be fetching history, so that it is no copy of the history yet.
+    lacks_history: bool = False
 
 
 class MemberList(Struct, frozen=True):

@@ -123,6 +123,7 @@ def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[t
     if archive is not None:
         for manifest in (header.manifest for header in archive.sealed.headers[: old.boundaries[0].number]):
             if manifest.rows.last >= row and manifest.failed.count:
+                archive.fetch_now([manifest.number])
                 failed = ChainReader(archive.disk, archive.store).segment(manifest).failed
                 if "caller" in failed.texts:
                     numbers = (failed.numbers[name].tolist() for name in ("result", "place"))

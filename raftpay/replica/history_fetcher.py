@@ -35,6 +35,8 @@ _RETRY_S: Final = 0.5
 _FAILURES_MAX: Final = 16
 # The segments that requests have asked for stay urgent after a request has given up, but only this many.
 _WANTED_MAX: Final = 64
+# A request that names no time limit waits this long for a segment. The next log entry waits without a limit.
+_WAIT_S: Final = 1.0
 _REST_S_MAX: Final = 1.0
 _LOG_EVERY_S: Final = 60.0
 
@@ -132,6 +134,16 @@ class HistoryFetcher:
             return ""
         return f"{self._describe()}, and cannot apply the latest payments until it has more; ask another node"
 
+    def probe_refusal(self) -> str:
+        """Return why this node must not answer an empty lookup, or "".
+
+        `raftpay node ready` of earlier releases takes an answer to mean that the node is a full copy of the ledger.
+        Clients send such lookups to find a leader, so they are refused only while a leader with all history is there.
+        """
+        leader = self._raft.leader
+        is_led = self._archive.is_partial and leader is not None and self._raft.history.has_up_to(leader, 0)
+        return self._describe() if is_led else ""
+
     def _describe(self) -> str:
         info = self.info
         progress = "" if info is None else f" ({info.progress} so far{f'; {info.problem}' if info.problem else ''})"
@@ -168,7 +180,8 @@ class HistoryFetcher:
         self._wanted.update(dict.fromkeys(wait.segments))
         while len(self._wanted) > _WANTED_MAX:
             del self._wanted[next(iter(self._wanted))]
-        timer = None if wait.until_s is None else self._loop.call_at(wait.until_s, self._give_up, wait)
+        until_s = self._loop.time() + _WAIT_S if wait.until_s is None else wait.until_s
+        timer = None if wait is self.applying_waits else self._loop.call_at(until_s, self._give_up, wait)
         self._waiters[wait] = _Waiter(then, timer)
         if not self._is_unmet(wait):
             self._loop.call_soon(self._end, wait, None)

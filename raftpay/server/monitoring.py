@@ -157,6 +157,7 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
         ("accounts_max", "The quota on accounts, or 0", status.accounts_max),
         ("open_holds", "Holds that are open", status.pendings),
         ("open_holds_max", "The quota on open holds, or 0", status.open_holds_max),
+        ("history_missing_segments", "Segments still to be fetched", status.history.missing if status.history else 0),
     ):
         yield GaugeMetricFamily(f"raftpay_{name}", meaning, count)
     ledger = GaugeMetricFamily("raftpay_ledger_info", "Which ledger this node keeps", labels=["bootstrap_id"])

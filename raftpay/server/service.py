@@ -210,11 +210,15 @@ class Service:
 
     def _refuse_if_stale(self, call: Call, request: Request, *, has_passed_barrier: bool = False) -> bool:
         """Refuse a query that needs current data if another cluster may have newer data. Return whether it did."""
-        # Clients send an empty lookup only to find out whether there is a leader, so it is never refused here.
-        if _read_of(request) == "local" or request == LookupRequest([]):
+        if _read_of(request) == "local":
             return False
-        why = self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier)
-        if why := why or ("" if has_passed_barrier else self._fetcher.read_refusal()):
+        if request == LookupRequest([]):
+            # An empty lookup asks only whether there is a leader, or whether this node is ready.
+            why = self._fetcher.probe_refusal()
+        else:
+            why = self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier)
+            why = why or ("" if has_passed_barrier else self._fetcher.read_refusal())
+        if why:
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 

@@ -95,7 +95,7 @@ class StatusReporter:
         """Return the cluster's members as this node knows them, with each one's replication state and health."""
         peers = {peer.name: peer for peer in self._raft.peers()}
         survey = HealthSurvey(self._raft.health.peers | {self._name: self._raft.health.own}, voters(self._raft.members))
-        found = []
+        found, history = [], self._raft.history
         for name, member in sorted(self._raft.members.items()):
             peer = peers.get(name)
             found.append(
@@ -112,6 +112,7 @@ class StatusReporter:
                     replaced_by="" if member.replaced is None else member.replaced.by,
                     command_version=member.command_version,
                     sickness=survey.sickness(name) if member.is_voter else "",
+                    lacks_history=history.is_partial if peer is None else history.is_known_partial(name),
                 )
             )
         return MemberList(self._raft.members_index, self._raft.leader, found)

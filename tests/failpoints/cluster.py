@@ -16,7 +16,7 @@ from raftpay.history.parquet.store import ParquetStore
 from raftpay.history.verification import check_archive
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import Account, Transfer
+from raftpay.ledger.types import Account, Transfer, TransferFlag
 from raftpay.local.cluster import LocalCluster
 from raftpay.storage.disk import RealDisk
 from tests.failpoints.steps import ARMED_NAME, DONE_NAME
@@ -73,7 +73,7 @@ class FailpointCluster(LocalCluster):
         self._depth = "thorough" if is_thorough else "plain"
         self.victim = Victim(self)
         self.client = Client(self.addresses, deadline_s=DEADLINE_S)
-        self.paid = 0
+        self.paid = self.reversed = 0
 
     def _command(self, name: str) -> list[str]:
         watched = [sys.executable, "-m", "tests.failpoints.process", str(steps_folder(self, name)), self._depth]
@@ -102,6 +102,14 @@ class FailpointCluster(LocalCluster):
             # So that a segment is more than one file.
             self.client.create_accounts([Account(f"later{self.paid}", "EUR")])
 
+    def use_old_transfers(self) -> None:
+        """Send one of the first transfers again, and reverse it. Whoever applies that needs the oldest segment."""
+        old = self.transfer(self.reversed)
+        reversal = Transfer(f"r{self.reversed}", "", "", None, flags=TransferFlag.REVERSAL, target_id=old.id)
+        again, undone = self.client.create_transfers([old, reversal])
+        assert (again.result, undone.is_ok) == (CreateTransferResult.EXISTS, True), (again, undone)
+        self.reversed += 1
+
     def transfer(self, number: int) -> Transfer:
         debit, credit = number % ACCOUNTS, (number * 7 + 3) % ACCOUNTS
         credit = credit if credit != debit else (credit + 1) % ACCOUNTS
@@ -122,7 +130,9 @@ class FailpointCluster(LocalCluster):
         return [_first_index(self.config.nodes[name].data) for name in self.healthy()]
 
     def is_level(self) -> bool:
-        return self.applied(self.victim.name) >= max(self.applied(name) for name in self.healthy())
+        status = self.probe(self.victim.name)
+        is_whole = status is not None and status.is_voter and status.history is None
+        return is_whole and status.applied_index >= max(self.applied(name) for name in self.healthy())
 
     def check(self) -> None:
         """All nodes answer, and have the same ledger, which balances."""
@@ -152,7 +162,8 @@ class FailpointCluster(LocalCluster):
                         sent.credit_account,
                         sent.amount,
                     )
-            assert self.client.status(address=address).transfers == self.paid, "one that nobody sent, or one twice"
+            count = self.client.status(address=address).transfers
+            assert count == self.paid + self.reversed, "one that nobody sent, or one twice"
             cuts = list(check_archive(RealDisk(self.config.nodes[name].data), self.config.cluster_id, ParquetStore()))
             assert cuts, f"{name} has sealed nothing"
             assert [cut.problems for cut in cuts] == [[]] * len(cuts), name
@@ -165,7 +176,7 @@ class FailpointCluster(LocalCluster):
             if history.end >= applied:
                 break
         with rebuild_ledger(backups, history.recipe(history.end), None, SIZES) as state:
-            assert state.replica.ledger.transfer_count == self.paid
+            assert state.replica.ledger.transfer_count == self.paid + self.reversed
 
 
 def _first_index(data: Path) -> int:

@@ -14,7 +14,7 @@ def rounds(cluster: FailpointCluster, *, ends_max: int) -> Iterator[list[str]]:
 
     ends_max: how many of its starts in a row may end at a step, before one is left alone and looked at.
     """
-    ways: list[Callable[[FailpointCluster], None]] = [pay_while_it_runs, let_it_come_back]
+    ways: list[Callable[[FailpointCluster], None]] = [pay_while_it_runs, let_it_come_back, let_it_refill]
     idle = 0
     while idle < len(ways):
         known = len(cluster.victim.steps_done())
@@ -27,7 +27,7 @@ def rounds(cluster: FailpointCluster, *, ends_max: int) -> Iterator[list[str]]:
             idle = 0
         else:
             idle += 1
-            ways.reverse()
+            ways.append(ways.pop(0))
 
 
 def pay_while_it_runs(cluster: FailpointCluster) -> None:
@@ -48,6 +48,17 @@ def let_it_come_back(cluster: FailpointCluster) -> None:
     applied = max(map(cluster.applied, cluster.healthy()))
     while min(cluster.first_indexes()) <= applied + 1:
         cluster.pay()
+    cluster.victim.arm(is_armed=True)
+    cluster.start_node(cluster.victim.name)
+
+
+def let_it_refill(cluster: FailpointCluster) -> None:
+    """It comes back with an empty disk, and fetches the history while old transfers are sent again and reversed."""
+    cluster.kill(cluster.victim.name)
+    while min(cluster.first_indexes()) <= 1 or not cluster.files(cluster.healthy()[0], "index/*.lookup"):
+        cluster.pay()
+    cluster.wipe(cluster.victim.name, force=True)
+    cluster.use_old_transfers()
     cluster.victim.arm(is_armed=True)
     cluster.start_node(cluster.victim.name)
 

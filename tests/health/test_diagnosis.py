@@ -10,7 +10,7 @@ from raftpay.health.findings import Cause
 from raftpay.protocol import EpochInfo, ExpiringClient, FollowingInfo, LossInfo, PeerInfo, ScrubInfo, ShippingInfo
 from raftpay.protocol.recovery import ArmingInfo
 from raftpay.protocol.relays import EndpointInfo
-from raftpay.protocol.status import PauseInfo
+from raftpay.protocol.status import HistoryInfo, PauseInfo
 from tests.health.fake_indicators import START_S, Story
 
 ALL = "n1 n2 n3"
@@ -103,6 +103,7 @@ REPORTED = [
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
     ("backup_not_synchronous", 0, lambda s: s.says(ALL, synchronous_waits_for_upgrade=True)),
     ("upgrade_held", 0, lambda s: s.says(ALL, upgrade_held_by=["n2"])),
+    ("history_incomplete", 0, lambda s: s.says("n2", history=HistoryInfo(30, 12, "the disk is full"))),
     ("quota_filling", 0, lambda s: s.says(ALL, accounts=800, accounts_max=1000)),
     ("quota_filling", 0, lambda s: s.says(ALL, pendings=10, open_holds_max=10)),
     (None, 0, lambda s: s.says(ALL, accounts=799, accounts_max=1000, pendings=5000)),

@@ -149,7 +149,7 @@ def remove(settings: CliSettings, name: str) -> int:
     """Remove the node NAME, whether it is alive or dead. Its data may be deleted afterwards.
 
     Add its replacement first, because a smaller cluster tolerates fewer failures. If NAME leads, it first hands over
-    leadership.
+    leadership. The last node that has all history is not removed.
     """
     with open_client(settings) as client:
         client.remove_member(name)
@@ -199,6 +199,8 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
         log_up_to = "" if is_unknown else f"{one.match_index:,}"
         shown.add_row(one.name, one.peer, one.client, _member_role(one, found), reached, log_up_to)
     yield shown
+    for name in (one.name for one in found.members if one.lacks_history):
+        yield Text(f"{name} is still fetching history. Wait for `raftpay node ready --name {name}`", style="yellow")
 
 
 def _member_role(one: MemberInfo, found: MemberList) -> str:

@@ -63,9 +63,9 @@ def run(
 def ready(settings: CliSettings, name: str) -> int:
     """Wait until a node is ready: it votes or is a spare, has caught up with the leader, and the leader takes payments.
 
-    A read-only ledger, such as a standby's, need not take payments. Exits with 0 once the node is ready, or with 3
-    after --deadline, saying what is missing. Before you stop a node, wait until the others are ready. Never restart a
-    node because it is not ready.
+    The node must also have all history. A read-only ledger, such as a standby's, need not take payments. Exits with 0
+    once the node is ready, or with 3 after --deadline, saying what is missing. Before you stop a node, wait until the
+    others are ready. Never restart a node because it is not ready.
     """
     return _wait(settings, name, readiness_problem, *_target(settings, name))
 
@@ -112,14 +112,15 @@ def _wait(
 
 @node.command()
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml it is, such as n1.")
-@click.option("--force", is_flag=True, help="Do it even if the other nodes have no leader.")
+@click.option("--force", is_flag=True, help="Do it even if the others have no leader, or lack history.")
 @pass_settings
 def rebuild(settings: CliSettings, name: str, force: bool) -> int:
     """Rebuild a stopped node from its peers: for a damaged disk or data directory.
 
     Its data is moved aside, not deleted: next to the data directory, or into a folder inside it if that is a mount
-    point. When you start the node again, it fetches everything from its peers, and votes only after that. Delete the
-    old data once `raftpay node ready` succeeds.
+    point. When you start the node again, it fetches everything from its peers. It votes once it has the current state,
+    and gets the history afterwards. Delete the old data, or rebuild another node, only once `raftpay node ready`
+    succeeds.
     """
     from rich.text import Text  # noqa: PLC0415
 

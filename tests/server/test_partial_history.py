@@ -1,0 +1,279 @@
+"""A wiped node votes before it has history, gives no other answer for that, and is not taken for a copy of it."""
+
+import asyncio
+import shutil
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+
+from raftpay.admin.deep_check import check_deeply
+from raftpay.admin.local_history import known_history, sealed_history
+from raftpay.admin.node_rebuild import put_aside
+from raftpay.admin.probe import is_serving, readiness_problem
+from raftpay.analytics.export import node_source
+from raftpay.errors import HistoryMissingError, LocalClusterError, MembershipError
+from raftpay.failover.quorum_loss import make_plan
+from raftpay.health.conditions import evidence_in
+from raftpay.ledger import Transfer, TransferFlag
+from raftpay.raft.configurations import new_member
+from raftpay.server.node import HOLD_VARIABLE, Node
+from raftpay.storage.snapshots import has_summaries
+from tests.server.cluster import STEADY, Cluster, run_scenario, until
+from tests.server.test_members import with_n4
+from tests.server.test_sealing import EXISTS, SIZES, pay, results_of, sealed, statement
+
+SETTINGS = f"{STEADY}[limits]\nrequest_timeout_s = 2.0\n"
+# The ids t0 to t599 are sealed. Longer ids are outside the ranges of all segments.
+PAID = 600
+OLD = Transfer("t5", "alice", "bob", 1)
+REFUND = Transfer("refund-1", "", "", None, flags=int(TransferFlag.REVERSAL), target_id="t7")
+
+
+def new(number):
+    return Transfer(f"new-{number:04}", "alice", "bob", 1)
+
+
+def status_of(node):
+    return node.service.reporter.status()
+
+
+async def compact(node):
+    """Take a snapshot and drop the log before it, so that an empty node needs that snapshot."""
+    snapshots, journal = node.raft.snapshots, node.replica.journal
+
+    def is_covered():
+        snapshots.is_wanted = snapshots.index < journal.last_index
+        return snapshots.index == journal.synced_index == journal.last_index
+
+    while not is_covered():  # An idle leader may add an entry at any moment.
+        await until(is_covered)
+    journal.reset(snapshots.index, snapshots.store.newest.term)
+
+
+@dataclass
+class Refill:
+    """A cluster whose nodes `leader` and `other` have hidden their Parquet files, so that `wiped` cannot get any."""
+
+    cluster: Cluster
+    leader: Node
+    other: Node
+    wiped: Node
+
+    def hide(self):
+        for node in (self.leader, self.other):
+            for path in (node.node_config.data / "archive").glob("*.parquet"):
+                path.rename(path.with_suffix(".hidden"))
+
+    def give_back(self):
+        for node in (self.leader, self.other):
+            for path in (node.node_config.data / "archive").glob("*.hidden"):
+                path.rename(path.with_suffix(".parquet"))
+
+    async def let_wiped_lead(self):
+        """Make the wiped node lead, and keep it from handing over, as if no node with all history could."""
+        self.wiped.raft._handover._partial_next_s = float("inf")
+        await until(lambda: self.wiped.raft.applied_index == self.leader.raft.last_index)
+        await self.leader.raft._handover.to_one_of([self.wiped.name], 10)
+        await until(lambda: self.wiped.raft.is_ready)
+
+
+@asynccontextmanager
+async def refilling(run_cluster, *, is_hidden=True):
+    async with run_cluster(SETTINGS, start=False) as cluster:
+        await cluster.start(sizes=SIZES)
+        leader, (other, wiped) = await cluster.leader(), await cluster.followers()
+        client = await cluster.client(leader)
+        await client.create_accounts("alice", "bob")
+        await pay(client, 0, PAID)
+        await until(sealed(cluster, 6))
+        await until(lambda: not any(node.replica.ledger.segments() for node in cluster.nodes.values()))
+        await cluster.close_node(wiped)
+        shutil.rmtree(wiped.node_config.data)
+        await compact(leader)
+        refill = Refill(cluster, leader, other, wiped)
+        if is_hidden:
+            refill.hide()
+        await cluster.start(wiped.name, sizes=SIZES)
+        refill.wiped = cluster.nodes[wiped.name]
+        await until(lambda: refill.wiped.raft.is_voter)
+        yield refill
+
+
+def test_a_wiped_node_votes_without_history_and_is_ready_only_with_it(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            cluster, wiped, address = refill.cluster, refill.wiped, refill.wiped.node_config.client
+            await cluster.close_node(refill.other)
+            client, own = await cluster.client(refill.leader), await cluster.client(wiped)
+
+            assert await results_of(client, new(1)) == [0], "the wiped node makes the majority"
+            await until(lambda: wiped.replica.ledger.transfer_count == PAID + 1 and status_of(wiped).history.problem)
+            assert "0 of 6 segments. It says: segment" in evidence_in(status_of(wiped))["history_incomplete"]
+            assert "still fetching history (0 of 6" in await asyncio.to_thread(readiness_problem, address, timeout_s=5)
+            await until(lambda: wiped.replica.fetcher.probe_refusal())
+            assert not await asyncio.to_thread(is_serving, address), "`node ready` of 0.4.0 relies on this"
+            code, message = await own.refusal("lookup_transfers", ["t5"], "local")
+            assert (code, "still fetching its history" in message) == ("unavailable", True)
+
+            assert await results_of(client, OLD, REFUND) == [EXISTS, 0]
+            await until(lambda: status_of(wiped).history.is_holding_up_log)
+            assert await results_of(client, new(2)) == [0], "it still acknowledges"
+            assert "cannot apply the latest" in (await own.refusal("lookup_accounts", ["bob"]))[1]
+
+            refill.give_back()
+            await until(lambda: status_of(wiped).history is None)
+            await until(lambda: wiped.raft.applied_index == refill.leader.raft.applied_index)
+            assert await asyncio.to_thread(readiness_problem, address, timeout_s=5) == ""
+            assert await statement(own) == await statement(client)
+            assert wiped.replica.archive.summarised_files == refill.leader.replica.archive.summarised_files
+
+    run_scenario(scenario)
+
+
+def test_a_leader_without_history_holds_aside_only_the_writes_that_need_it(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            await refill.let_wiped_lead()
+            one, other = [await refill.cluster.client(refill.wiped) for _ in range(2)]
+
+            held = one.send_transfers(REFUND)
+            assert await results_of(other, new(1)) == [0]
+            code, message = await one.refusal_of(held)
+            assert (code, "needs a part that it lacks. Nothing was written" in message) == ("overloaded", True)
+
+            # A later write of the same connection passes once the held one is refused, unless it must follow that.
+            with one.held_back():
+                held = one.send_transfers(OLD)
+                bound = one.send("create_transfers", msgspec.msgpack.encode([new(2)]), held)
+                free = one.send_transfers(new(3))
+            assert (await one.result(free))[1] == b"\0"
+            assert held in one._responses, "the order of the connection is kept"
+            assert [(await one.refusal_of(number))[0] for number in (held, bound)] == ["overloaded", "unavailable"]
+            assert not status_of(refill.wiped).history.is_holding_up_log
+
+            refill.give_back()
+            while (response := await one.response(one.send_transfers(OLD, REFUND))).error is not None:
+                assert response.error.code == "overloaded"
+            assert list(msgspec.msgpack.decode(response.result)[1]) == [EXISTS, 0], "no id was spent"
+
+    run_scenario(scenario)
+
+
+def test_a_node_with_all_history_is_preferred_as_the_leader(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            leader, wiped = refill.leader.raft, refill.wiped.raft
+            await until(lambda: leader.history.is_known_partial(refill.wiped.name))
+            with pytest.raises(MembershipError, match="still fetching history"):
+                leader.check_successor(refill.wiped.name)
+
+            await refill.let_wiped_lead()
+            wiped._handover._partial_next_s = 0.0
+
+            await until(lambda: wiped.leader in (refill.leader.name, refill.other.name))
+
+    run_scenario(scenario)
+
+
+def test_the_last_copy_of_history_is_neither_removed_nor_rebuilt(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            cluster, last = refill.cluster, refill.leader
+            await cluster.close_node(refill.other)
+            shutil.rmtree(refill.other.node_config.data)
+            await cluster.start(refill.other.name, sizes=SIZES)
+            await until(lambda: cluster.nodes[refill.other.name].raft.is_voter)
+            await refill.let_wiped_lead()
+            await until(lambda: refill.wiped.raft.applied_index >= refill.wiped.raft.members_index)
+
+            with pytest.raises(MembershipError, match="last copy of some history"):
+                await refill.wiped.raft.remove_member(last.name)
+            await cluster.close_node(last)
+            with pytest.raises(LocalClusterError, match="last copy of the history"):
+                await asyncio.to_thread(put_aside, cluster.config, last.name, leader_within_s=0.0)
+
+            refill.give_back()
+            await cluster.start(last.name, sizes=SIZES)
+            await until(lambda: status_of(refill.wiped).history is None)
+            await refill.wiped.raft.remove_member(last.name)
+
+    run_scenario(scenario)
+
+
+def test_a_replaced_member_stays_until_its_successor_has_all_history(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            config, raft, old = with_n4(refill.cluster.config), refill.leader.raft, refill.other.name
+            n4 = refill.cluster.nodes["n4"] = await Node.start(config, "n4", sizes=SIZES, watches_files=False)
+            await until(lambda: raft.applied_index >= raft.members_index)
+            await raft.add_member("n4", new_member(n4.node_config.peer, n4.node_config.client, replaces=old))
+            await until(lambda: raft.members["n4"].is_voter and not raft.members[old].is_voter)
+            await until(lambda: raft.applied_index >= raft.members_index and raft.history.is_known_partial("n4"))
+
+            assert raft._engine.changes._next() is None
+            assert [one.lacks_history for one in refill.leader.service.reporter.members().members][-1]
+
+            refill.give_back()
+            await until(lambda: old not in raft.members)
+            assert status_of(n4).history is None
+
+    run_scenario(scenario)
+
+
+def test_the_readers_of_a_data_directory_refuse_one_that_lacks_history_and_a_restart_goes_on(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            name, path = refill.wiped.name, refill.wiped.node_config.data
+            await refill.cluster.close_node(refill.wiped)
+
+            for read in (
+                lambda: sealed_history(path),
+                lambda: known_history(path, None, SIZES),
+                lambda: node_source(path, None, SIZES).__enter__(),
+                lambda: make_plan([path], SIZES),
+            ):
+                with pytest.raises(HistoryMissingError, match="has not fetched all history yet"):
+                    read()
+            checked = check_deeply({name: path}, told=lambda _: None, sizes=SIZES)
+            assert (checked.is_good, checked.archives[0].is_partial) == (False, True)
+
+            refill.give_back()
+            await refill.cluster.start(name, sizes=SIZES)
+            await until(lambda: status_of(refill.cluster.nodes[name]).history is None)
+            assert check_deeply({name: path}, told=lambda _: None, sizes=SIZES).is_good
+
+    run_scenario(scenario)
+
+
+def test_while_the_upgrade_is_held_a_wiped_node_fetches_all_history_first(run_cluster, monkeypatch):
+    monkeypatch.setenv(HOLD_VARIABLE, "0.4.0")
+
+    async def scenario():
+        async with refilling(run_cluster, is_hidden=False) as refill:
+            assert not has_summaries(refill.wiped.replica.snapshots.newest.header.files)
+            assert (refill.wiped.replica.archive.segments, status_of(refill.wiped).history) == (6, None)
+
+    run_scenario(scenario)
+
+
+def test_a_voter_that_fell_behind_keeps_its_log_until_it_has_the_history_that_replaces_it(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster, is_hidden=False) as refill:
+            cluster, leader, name = refill.cluster, refill.leader, refill.wiped.name
+            await until(lambda: status_of(refill.wiped).history is None)
+            await cluster.close_node(refill.wiped)
+            await pay(await cluster.client(leader), PAID, PAID + 200)
+            await until(sealed(cluster, 8))
+            await compact(leader)
+            refill.hide()
+
+            await cluster.start(name, sizes=SIZES)
+            behind = cluster.nodes[name]
+            await until(lambda: behind.raft.snapshots.fetcher.not_before_s > 0)
+
+            assert (behind.replica.archive.segments, status_of(behind).history) == (6, None)
+            assert behind.raft.snapshot_index < leader.raft.snapshot_index
+
+    run_scenario(scenario)
