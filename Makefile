@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -96,9 +96,9 @@ bench-costs: .venv
 bench-history: .venv
 	$(BIN)/python -m bench.history
 
-# A wallet's queries after 1 and 10 million transfers. BEFORE=PYTHON compares with the release of that Python.
-bench-reads: .venv
-	$(BIN)/python -m bench.reads $(if $(BEFORE),--before $(BEFORE))
+# A wallet's requests against raftpay and PostgreSQL. It fetches PostgreSQL and wrk if they are missing. See ARGS=--help.
+bench-postgres: .venv .venv/dev
+	$(BIN)/python -m bench.postgres $(ARGS)
 
 # What a synchronous backup costs with a target that answers in 20 ms. ARGS='--before TREE' compares with another checkout.
 bench-synchronous: .venv

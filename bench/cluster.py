@@ -1,6 +1,6 @@
 """A new cluster on this machine, with the accounts between which the loads of raftpay.lab.bench pay."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -25,10 +25,16 @@ def processor_s(cluster: LocalCluster, name: str) -> float:
 
 @contextmanager
 def loaded_cluster(
-    folder: Path, *, nodes: int = 3, settings: str = "", accounts: int = ACCOUNTS, ready_s: float = READY_TIMEOUT_S
+    folder: Path,
+    *,
+    nodes: int = 3,
+    settings: str = "",
+    accounts: int = ACCOUNTS,
+    ready_s: float = READY_TIMEOUT_S,
+    environment: Mapping[str, str] | None = None,
 ) -> Iterator[LocalCluster]:
-    """settings: as for LocalCluster; with "[tls]" the cluster gets certificates."""
-    cluster = LocalCluster(folder, nodes=nodes, settings=settings)
+    """settings, environment: as for LocalCluster; with "[tls]" the cluster gets certificates."""
+    cluster = LocalCluster(folder, nodes=nodes, settings=settings, environment=environment)
     cluster.open()
     config = cluster.config
     if config.tls is not None:

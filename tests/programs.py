@@ -1,7 +1,7 @@
 """`python -m tests.programs FOLDER`: programs that the tests need and that are no Python packages. Needs no root.
 
 They come from conda-forge, and from Debian where conda-forge has no build. A program of the second kind that is on the
-PATH already is used as it is.
+PATH already is used as it is. `python -m tests.programs FOLDER PACKAGE...` installs only these packages of conda-forge.
 """
 
 import asyncio
@@ -28,11 +28,9 @@ FROM_CONDA_FORGE = [
 FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx", "spin"]
 
 
-async def fetch(folder: Path) -> None:
+async def fetch(folder: Path, packages: list[str]) -> None:
     platforms = [Platform.current(), Platform("noarch")]
-    records = await solve(
-        ["conda-forge"], FROM_CONDA_FORGE, platforms=platforms, virtual_packages=VirtualPackage.detect()
-    )
+    records = await solve(["conda-forge"], packages, platforms=platforms, virtual_packages=VirtualPackage.detect())
     await install(records, target_prefix=folder)
 
 
@@ -72,8 +70,10 @@ def install_from_npm(folder: Path) -> None:
     )
 
 
-def main(folder: Path) -> None:
-    asyncio.run(fetch(folder))
+def main(folder: Path, packages: list[str]) -> None:
+    asyncio.run(fetch(folder, packages or FROM_CONDA_FORGE))
+    if packages:
+        return
     install_from_npm(folder)
     missing = []
     for program in FROM_DEBIAN:
@@ -87,6 +87,6 @@ def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2:])
     # A thread of rattler may still use the interpreter, and then crashes while that is shut down.
     os._exit(0)

@@ -1,0 +1,1 @@
+"""`make bench-postgres`: the same requests against raftpay and PostgreSQL. __main__.py describes a run."""

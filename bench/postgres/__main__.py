@@ -1,0 +1,166 @@
+"""Sends the same requests to raftpay and to PostgreSQL, each with three durable replicas, and prints the ratios.
+
+The contestants take short turns, so that a drifting machine treats them alike:
+  python, http          raftpay, from 64 tasks on one Python client, or from wrk through one gateway worker
+  python-tls, http-tls  the same with TLS on every connection, and with a token that is limited to some accounts
+  postgres              PostgreSQL without TLS, from pgbench with 64 connections and prepared statements
+  …-large, …-before     raftpay with the history of --large (reads only), and with the code of --before
+
+`payer` is one caller's transfers, alone and beside 64 readers of the last 20. `cards` is batches of holds and of their
+captures, against batches of ordinary transfers. `empty` is a route that does nothing. Only on request: `quiet_account`
+has one old payment, and `cold_last_20` evicts the page cache before each query.
+
+A default run takes about five minutes. On a busy machine, trust only the processor times.
+"""
+
+import argparse
+import contextlib
+import signal
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from bench.postgres import database, report
+from bench.postgres.contestants import ByPgbench, ByPython, ByWrk, Contestant, Deployment, Order
+from bench.postgres.processes import SOURCE, processor_s
+from bench.postgres.report import Figures, Key
+from bench.postgres.requests import REQUESTS
+
+# A shape is the requests that are sent at the same time, each with its number of callers. The first is measured.
+SHAPES: Final = {
+    **{name: [(name, request.callers)] for name, request in REQUESTS.items()},
+    "payer": [("transfer", 1)],
+    "payer_beside_readers": [("transfer", 1), ("last_20", 64)],
+}
+# The shapes of a group are compared with each other, so their turns alternate. Writes come last.
+GROUPS: Final = {
+    **{name: [name] for name, request in REQUESTS.items() if request.is_read and name != "empty"},
+    "payer": ["payer", "payer_beside_readers"],
+    "transfer": ["empty", "transfer"],
+    "transaction": ["transaction"],
+    "cards": ["ordinary", "cards"],
+}
+ON_REQUEST: Final = ("quiet_account", "cold_last_20")
+CONTESTANTS: Final = ("python", "python-tls", "http", "http-tls", "postgres")
+# Servers that together use less than this share of a core have finished the work that a turn left them.
+QUIET_SHARE: Final = 0.15
+QUIET_EVERY_S: Final = 0.1
+
+
+def wait_quiet(pids: Sequence[int], *, seconds_max: float) -> None:
+    used_s, ends_s = sum(map(processor_s, pids)), time.monotonic() + seconds_max
+    while time.monotonic() < ends_s:
+        time.sleep(QUIET_EVERY_S)
+        before_s, used_s = used_s, sum(map(processor_s, pids))
+        if used_s - before_s < QUIET_SHARE * QUIET_EVERY_S:
+            return
+
+
+def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figures) -> None:
+    """Let a contestant send a shape's requests for some seconds, and add the result to `figures`."""
+    begin_s = time.time() + contestant.warm_up_s
+    with contextlib.ExitStack() as stack:
+        orders = [Order(request, callers, begin_s, begin_s + seconds) for request, callers in SHAPES[shape]]
+        senders = [stack.enter_context(contestant.sending(order)) for order in orders]
+        processes = {"sender": [senders[0].pid], **contestant.servers} if len(senders) == 1 else {}
+        for sign, time_s in ((-1, begin_s), (1, begin_s + seconds)):
+            time.sleep(max(0, time_s - time.time()))
+            figures.processor_s.update({name: sign * sum(map(processor_s, pids)) for name, pids in processes.items()})
+        (count, took_s, median_s), *_ = [sender.finish() for sender in senders]
+    figures.count += count
+    figures.seconds += took_s
+    figures.medians_s.append(median_s)
+    wait_quiet(contestant.servers["servers"], seconds_max=3)
+
+
+def takes_part(name: str, contestant: Contestant, shape: str) -> bool:
+    requests = [request for request, _ in SHAPES[shape]]
+    if name.endswith("-large") and (shape == "empty" or not REQUESTS[requests[0]].is_read):
+        return False
+    return all(map(contestant.can_send, requests))
+
+
+def start_all(
+    stack: contextlib.ExitStack, folder: Path, given: argparse.Namespace
+) -> tuple[dict[str, Contestant], list[Deployment]]:
+    """Start and fill the servers that the chosen contestants need."""
+    sizes = {"accounts": given.accounts, "transfers": given.transfers}
+    contestants: dict[str, Contestant] = {}
+    deployments: dict[str, Deployment] = {}
+    for name in given.only:
+        if name == "postgres":
+            started = stack.enter_context(database.started(folder / name, **sizes))
+            print(started.run("postgres", "--version"), flush=True)
+            contestants[name] = ByPgbench(started, sizes)
+            continue
+        way, _, tls = name.partition("-")
+        variants = [("", SOURCE, sizes)]
+        variants += [("-large", SOURCE, sizes | {"transfers": given.large})] if given.large and not tls else []
+        variants += [("-before", given.before.resolve(), sizes)] if given.before else []
+        for suffix, source, own_sizes in variants:
+            if (key := f"raftpay{tls}{suffix}") not in deployments:
+                deployments[key] = Deployment(stack, folder / key, source, has_tls=bool(tls), sizes=own_sizes)
+                wait_quiet(deployments[key].pids, seconds_max=300)
+            contestants[name + suffix] = (ByPython if way == "python" else ByWrk)(deployments[key])
+    return contestants, [*deployments.values()]
+
+
+def run(given: argparse.Namespace) -> None:
+    found: dict[Key, Figures] = {}
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=given.folder)))
+        # As root, PostgreSQL runs as another user, who must be able to pass through this folder.
+        folder.chmod(0o711)
+        contestants, deployments = start_all(stack, folder.resolve(), given)
+        print(
+            f"{given.accounts:,} accounts, {given.transfers:,} transfers; {given.rounds} turns of {given.seconds:g} s"
+        )
+        report.print_heading()
+        for group in [group for group in GROUPS if group in given.shapes]:
+            keys = [
+                (shape, name)
+                for shape in GROUPS[group]
+                for name, contestant in contestants.items()
+                if takes_part(name, contestant, shape)
+            ]
+            for number in range(given.rounds):
+                for deployment in deployments if group == "payer" or REQUESTS[group].is_read else ():
+                    deployment.read_index()
+                for shape, name in keys[:: -1 if number % 2 else 1]:
+                    take_turn(contestants[name], shape, given.seconds, found.setdefault((shape, name), Figures()))
+            for key in keys:
+                report.print_figures(key, found[key])
+    report.print_ratios(found)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.postgres", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("shapes", nargs="*", metavar="SHAPE", help=f"some of {', '.join(GROUPS)}")
+    parser.add_argument("--only", type=lambda text: text.split(","), default=CONTESTANTS, help="contestants, as a,b")
+    parser.add_argument("--accounts", type=int, default=100_000, help="(100,000)")
+    parser.add_argument("--transfers", type=int, default=1_000_000, help="in the history (1,000,000)")
+    parser.add_argument("--large", type=int, metavar="TRANSFERS", help="also read from a history of this size")
+    parser.add_argument("--before", type=Path, metavar="PATH", help="also run the compiled source of another release")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of a turn (1)")
+    parser.add_argument("--rounds", type=int, default=3, help="turns of each contestant with each shape (3)")
+    parser.add_argument("--folder", type=Path, default=Path("/var/tmp"), help="on the disk to use (/var/tmp)")
+    given = parser.parse_args()
+    given.shapes = given.shapes or [group for group in GROUPS if group not in ON_REQUEST]
+    for chosen, known in ((given.shapes, GROUPS), (given.only, CONTESTANTS)):
+        if unknown := sorted(set(chosen) - set(known)):
+            parser.error(f"found {', '.join(unknown)}, expected some of {', '.join(known)}")
+    if given.accounts < 2 or min(given.transfers, given.rounds, given.seconds, given.large or 1) <= 0:
+        parser.error("expected at least two accounts, and sizes, seconds and rounds above 0")
+    if given.before and not (given.before / "raftpay").is_dir():
+        parser.error(f"--before: {given.before} has no folder raftpay, expected the source of another release")
+    # SIGTERM must end the servers too, as Ctrl-C does.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run(given)
+
+
+if __name__ == "__main__":
+    main()

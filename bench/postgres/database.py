@@ -1,0 +1,115 @@
+"""Runs a PostgreSQL primary and two standbys on free loopback ports. A commit waits for the disk of one standby."""
+
+import contextlib
+import os
+import pwd
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from bench.postgres.processes import find_program, running
+from raftpay.local.ports import LOOPBACK, free_ports
+
+_READY_S_MAX: Final = 60
+_SETTINGS: Final = f"""
+listen_addresses = '{LOOPBACK}'
+unix_socket_directories = ''
+shared_buffers = 1GB
+max_wal_size = 4GB
+checkpoint_timeout = 30min
+random_page_cost = 1.1
+plan_cache_mode = force_generic_plan
+jit = off
+"""
+
+
+class Database:
+    """The three servers, whose data and logs are in `folder`. Use `started` to get one."""
+
+    def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
+        self.folder, self._stack = folder, stack
+        self._programs = find_program("initdb", "postgresql").parent
+        self._ports = free_ports(3)
+        self.pids: list[int] = []
+        # Other users of this machine can reach the ports, so there is a password. No PG… variable of the user's counts.
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")} | {
+            "PGHOST": LOOPBACK,
+            "PGPORT": str(self._ports[0]),
+            "PGUSER": "bench",
+            "PGPASSWORD": secrets.token_hex(16),
+            "PGDATABASE": "postgres",
+        }
+        self._as_owner: dict[str, Any] = {"cwd": folder, "env": self.environment}
+        folder.mkdir(0o700)
+        (folder / "password").write_text(self.environment["PGPASSWORD"])
+        if os.geteuid() == 0:
+            self._give_to_nobody()
+
+    def _give_to_nobody(self) -> None:
+        """Run the servers as the user `nobody`, because PostgreSQL refuses to run as root."""
+        nobody = pwd.getpwnam("nobody")
+        self._as_owner |= {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+        for path in (self.folder, self.folder / "password"):
+            os.chown(path, nobody.pw_uid, nobody.pw_gid)
+        if not all(parent.stat().st_mode & 0o001 for parent in self._programs.parents):
+            # The programs are in a folder that only root can enter, such as its home.
+            self._programs = shutil.copytree(self._programs.parent, self.folder / "programs", symlinks=True) / "bin"
+
+    def program(self, name: str) -> Path:
+        return self._programs / name
+
+    def run(self, name: str, *arguments: object, given: str = "") -> str:
+        """Run one of PostgreSQL's programs to its end, and return what it has printed."""
+        command = [*map(str, (self.program(name), *arguments))]
+        done = subprocess.run(command, input=given, capture_output=True, text=True, check=False, **self._as_owner)
+        if done.returncode:
+            sys.exit(f"{name} has failed:\n{done.stderr}")
+        return done.stdout.strip()
+
+    def sql(self, text: str, **variables: int) -> str:
+        given = [f"--set={name}={value}" for name, value in {"ON_ERROR_STOP": 1, **variables}.items()]
+        return self.run("psql", "--no-psqlrc", "--quiet", "--tuples-only", "--no-align", *given, given=text)
+
+    def start(self, *, accounts: int, transfers: int) -> None:
+        self.run("initdb", "--no-sync", "--locale=C", "--username=bench", "--auth=password", "--pwfile=password", "0")
+        with (self.folder / "0/postgresql.conf").open("a") as file:
+            file.write(_SETTINGS)
+        self._start_server(0)
+        self.sql(Path(__file__).with_name("schema.sql").read_text(), accounts=accounts, transfers=transfers)
+        for number in (1, 2):
+            self.run("pg_basebackup", "--checkpoint=fast", "--write-recovery-conf", f"--pgdata={number}")
+            self._start_server(number)
+        self.sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'; SELECT pg_reload_conf()")
+        ends_s = time.monotonic() + _READY_S_MAX
+        while self.sql("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'") != "2":
+            if time.monotonic() > ends_s:
+                sys.exit("PostgreSQL's standbys have not joined the quorum")
+            time.sleep(0.05)
+
+    def _start_server(self, number: int) -> None:
+        log, port = self.folder / f"{number}.log", self._ports[number]
+        with log.open("w") as file:
+            # SIGQUIT makes the server end its own children, and stop without a checkpoint.
+            command = [self.program("postgres"), "-D", number, "-p", port]
+            server = self._stack.enter_context(running(command, signal.SIGQUIT, stderr=file, **self._as_owner))
+        self.pids.append(server.pid)
+        ends_s = time.monotonic() + _READY_S_MAX
+        while subprocess.call([self.program("pg_isready"), "--quiet", f"--port={port}"], env=self.environment):
+            if server.poll() is not None or time.monotonic() > ends_s:
+                sys.exit(f"PostgreSQL has not started:\n{log.read_text()}")
+            time.sleep(0.05)
+
+
+@contextlib.contextmanager
+def started(folder: Path, *, accounts: int, transfers: int) -> Iterator[Database]:
+    """Run the servers for the time of the block, with a ledger of this size."""
+    with contextlib.ExitStack() as stack:
+        database = Database(folder, stack)
+        database.start(accounts=accounts, transfers=transfers)
+        yield database

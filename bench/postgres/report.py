@@ -1,0 +1,102 @@
+"""Adds up the turns of a run, and prints its figures and their ratios."""
+
+import statistics
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+PROCESSES: Final = ("sender", "gateway", "servers")
+LATENCIES: Final = ("payer", "payer_beside_readers")
+_HISTORY: Final = ("last_20", "old_transfer", "past_balance")
+_AIMS_AGAINST_POSTGRES: Final = {"last_20": 0.7, "balance": 1.3}
+
+
+@dataclass
+class Figures:
+    """What one contestant has achieved with one shape, in all its turns."""
+
+    count: float = 0
+    seconds: float = 0
+    medians_s: list[float] = field(default_factory=list)
+    # The processor seconds during the turns, by the names in PROCESSES.
+    processor_s: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def rate(self) -> float:
+        return self.count / self.seconds
+
+    @property
+    def median_s(self) -> float:
+        return statistics.median(self.medians_s)
+
+    @property
+    def cost_s(self) -> float:
+        """Return the processor seconds of all processes for one request."""
+        return _ratio(self.processor_s.total(), self.count)
+
+
+# A shape and a contestant.
+Key = tuple[str, str]
+
+
+def _ratio(one: float, other: float) -> float:
+    return one / other if other else float("nan")
+
+
+def print_heading() -> None:
+    print(f"{'':44}{'a second':>10}{'median ms':>11}  processor µs a request: {', '.join(PROCESSES)}", flush=True)
+
+
+def print_figures(key: Key, figures: Figures) -> None:
+    median = f"{figures.median_s * 1e3:.2f}" if figures.median_s else ""
+    costs = [f"{_ratio(figures.processor_s[name], figures.count) * 1e6:.1f}" for name in PROCESSES]
+    shown = [cost if figures.processor_s[name] else "" for name, cost in zip(PROCESSES, costs, strict=True)]
+    line = f"{key[0]:22}{key[1]:22}{figures.rate:10,.0f}{median:>11}{shown[0]:>32}{shown[1]:>9}{shown[2]:>9}"
+    print(line.rstrip(), flush=True)
+
+
+def _comparisons(keys: list[Key]) -> Iterator[tuple[str, Key, Key, float | None]]:
+    """Yield the heading, the two sides and the aim of each ratio that may be of interest."""
+    for shape, name in keys:
+        if name in ("python", "http"):
+            aim = _AIMS_AGAINST_POSTGRES.get(shape) if name == "python" else None
+            yield "against PostgreSQL", (shape, name), (shape, "postgres"), aim
+        if name.endswith("-large"):
+            aim = 0.7 if shape in _HISTORY else None
+            yield "the large ledger against the small", (shape, name), (shape, name.removesuffix("-large")), aim
+        if name.endswith("-tls"):
+            aim = None if shape == "empty" or shape in LATENCIES else 0.8
+            yield (
+                "with TLS and a limited token, against without",
+                (shape, name),
+                (shape, name.removesuffix("-tls")),
+                aim,
+            )
+        if (shape, name) == ("transfer", "http"):
+            yield "against the empty route", (shape, name), ("empty", name), None
+            yield "against the other release's empty route", (shape, name), ("empty", "http-before"), 0.6
+        if shape == "cards":
+            yield "against ordinary transfers", (shape, name), ("ordinary", name), 0.8
+        if shape == "payer_beside_readers":
+            yield "against a payer alone", (shape, name), ("payer", name), None if name == "postgres" else 2.5
+        yield "against the other release", (shape, name), (shape, f"{name}-before"), None
+
+
+def print_ratios(found: dict[Key, Figures]) -> None:
+    """Print ratios of rates, in which more is better. For the shapes in LATENCIES they are ratios of medians."""
+    lines: dict[str, list[str]] = {}
+    for heading, key, other_key, aim in _comparisons([*found]):
+        if other_key not in found:
+            continue
+        one, other, is_latency = found[key], found[other_key], key[0] in LATENCIES
+        ratio = _ratio(one.median_s, other.median_s) if is_latency else _ratio(one.rate, other.rate)
+        by_cost = "" if is_latency else f"{_ratio(other.cost_s, one.cost_s):.2f}"
+        verdict = ""
+        if aim is not None:
+            is_met = ratio <= aim if is_latency else ratio >= aim
+            verdict = f"{f'at most {aim}' if is_latency else aim:>13}{'' if is_met else '  missed'}"
+        label = f"{key[0]}, median" if is_latency else key[0]
+        lines.setdefault(heading, []).append(f"  {label:30}{key[1]:16}{ratio:6.2f}{by_cost:>19}{verdict}".rstrip())
+    for heading, below in lines.items():
+        print(f"\n{heading:48}{'ratio':>6}{'by processor time':>19}{'aim':>13}", *below, sep="\n")
