@@ -24,7 +24,7 @@ from raftpay.errors import Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Transaction, Transfer, TransferFlag, command_codec
 from raftpay.ledger.row import CONTINUING
 from raftpay.ledger.system_rows import successors_max
-from raftpay.protocol import LookupRequest, Operation, Operations, RequestType
+from raftpay.protocol import LookupRequest, Operation, Operations, Read, RequestType
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # The most bytes that a request adds around its events: the RPC envelope and the msgpack headers.
@@ -296,11 +296,14 @@ def encode_params(operation: Operation[RequestType, Any], request: RequestType) 
     return Raw(encoded)
 
 
-def encode_ids(operation: Operation[LookupRequest, Any], request: LookupRequest) -> EventBatch:
-    """Validate a lookup request, and encode its ids as a batch that can share a request with other lookups."""
+def encode_ids(operation: Operation[LookupRequest, Any], ids: Sequence[str], read: Read) -> EventBatch:
+    """Validate a lookup, and encode its ids as a batch that can share a request with other lookups."""
+    if type(ids) is list and len(ids) == 1 and type(id_ := ids[0]) is str and id_.isascii() and read == "linearizable":
+        # This is the most common lookup, and the test above has checked all that the decoder would.
+        return EventBatch(_ENCODER.encode(id_), 1, False)
+    request = LookupRequest(listed(ids, "ids", str), read=read)
     encode_params(operation, request)
-    count = len(request.ids)
-    return EventBatch(_ENCODER.encode(request.ids)[header_length(count) :], count, is_alone=False)
+    return EventBatch(_ENCODER.encode(request.ids)[header_length(len(ids)) :], len(ids), False)
 
 
 def header_length(count: int) -> int:

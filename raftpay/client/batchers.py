@@ -147,6 +147,8 @@ class Batcher(ABC, Generic[ResultsT]):
 
     _requests_max = REQUESTS_IN_FLIGHT_MAX
     _size_bytes_max = EVENTS_BYTES_MAX
+    # A call with at least this many events gets its own request.
+    _alone_count = inf
     _wants_leader, _is_local = True, False
     # The advice that ends the error message of a call that was never sent.
     _advice = SEND_AGAIN
@@ -240,9 +242,8 @@ class Batcher(ABC, Generic[ResultsT]):
         call.shared = None
 
     def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
-        call = BatchedCall(
-            batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future()
-        )
+        is_alone = batch.is_alone or batch.count >= self._alone_count
+        call = BatchedCall(batch, is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
         self._calls[call] = None
         if call.ends_s < self._timer_due_s:
             self._set_timer(call.ends_s)

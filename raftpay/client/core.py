@@ -9,7 +9,7 @@ import contextlib
 import os
 import random
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -25,7 +25,6 @@ from raftpay.client.arguments import (
     check_deadline,
     encode_ids,
     encode_params,
-    listed,
 )
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.batchers import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
@@ -52,7 +51,7 @@ from raftpay.protocol import (
     RetryKind,
     Scan,
 )
-from raftpay.wire.rpc import decode_value
+from raftpay.wire.rpc import Params, RpcResponse, decode_value
 from raftpay.wire.tls import client_tls
 
 
@@ -121,6 +120,28 @@ class ClientSession:
         # Close the session when the client is collected. A strong reference here would keep the whole loop alive.
         self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
         self.finalizer.atexit = False
+
+    async def send(self, retry_state: RetryState, params: Params, deadline_s: float, *, is_spread: bool) -> RpcResponse:
+        """Send one unbatched request with retries, first to a follower if `is_spread`. Raises TimeoutError."""
+        # The usual query gets a slot at once and is answered by a follower. It needs no `asyncio.timeout`, whose timer
+        # would take a fifth of the client's time for it.
+        ends_s, slots = self.loop.time() + deadline_s, self.query_slots
+        if slots.locked():
+            async with asyncio.timeout_at(ends_s):
+                await slots.acquire()
+        else:
+            await slots.acquire()
+        try:
+            response = await self.discovery.followers.ask(retry_state, params, ends_s) if is_spread else None
+            if response is None or response.error is not None:
+                async with asyncio.timeout_at(ends_s):
+                    response = await send_with_retries(self.connections, retry_state, lambda: params, response)
+        finally:
+            slots.release()
+        if is_spread:
+            # Look for followers only after a query, so that a one-query program opens only one connection.
+            self.discovery.refresh(for_followers=True)
+        return response
 
     async def close(self) -> None:
         for batcher in self.batchers.values():
@@ -284,7 +305,7 @@ class ClientCore:
     def _deadline(self, deadline_s: float | None) -> float:
         return self._deadline_s if deadline_s is None else deadline_s
 
-    async def _look_up(
+    def _look_up(
         self,
         operation: Operation[LookupRequest, list[Reply]],
         ids: Sequence[str],
@@ -292,21 +313,22 @@ class ClientCore:
         read: Read | None = None,
         address: str | None = None,
         deadline_s: float | None = None,
-    ) -> list[Reply]:
+    ) -> Awaitable[list[Reply]]:
+        """Begin a lookup by ids. The caller must await the result at once."""
         session = self._open_session()
-        request = LookupRequest(listed(ids, "ids", str), read=self._read if read is None else read)
-        batch, key = encode_ids(operation, request), (operation.name, request.read)
-        batcher = session.lookups.get(key)
+        read = self._read if read is None else read
+        batch = encode_ids(operation, ids, read)
+        batcher = session.lookups.get(key := (operation.name, read))
         if batcher is None and len(session.lookups) < LOOKUP_BATCHERS_MAX:
-            batcher = session.lookups[key] = LookupBatcher(operation, session.connections, self._router, request.read)
+            batcher = session.lookups[key] = LookupBatcher(operation, session.connections, self._router, read)
         # Send the lookup unbatched if it is for one particular node, is too large, or has no batcher. An empty lookup
         # is not batched either, because callers use it to test whether there is a leader.
         if batcher is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
-            return await self._ask(operation, request, read=read, address=address, deadline_s=deadline_s)
-        deadline_s = check_deadline(self._deadline(deadline_s))
-        if request.read != "linearizable":
+            return self._ask(operation, LookupRequest(list(ids)), read=read, address=address, deadline_s=deadline_s)
+        deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
+        if read != "linearizable":
             session.discovery.refresh()
-        return await batcher.finish(batcher.send(batch, deadline_s))
+        return batcher.finish(batcher.send(batch, deadline_s))
 
     async def _ask(
         self,
@@ -325,12 +347,13 @@ class ClientCore:
         """
         session = self._open_session()
         read = self._read if read is None else read
-        if isinstance(request, ReadRequest):
+        if isinstance(request, ReadRequest) and request.read is not read:
             request = msgspec.structs.replace(request, read=read)
         params = encode_params(operation, request)
-        deadline_s = check_deadline(self._deadline(deadline_s))
+        deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
+        is_action = operation.kind is RetryKind.NOT_IDEMPOTENT
         # Non-idempotent writes and linearizable reads of the ledger go to the leader. The rest may go to any node.
-        wants_leader = operation.kind is RetryKind.NOT_IDEMPOTENT or (operation.reads_ledger and read == "linearizable")
+        wants_leader = is_action or (isinstance(request, ReadRequest) and read == "linearizable")
         if not wants_leader and address is None:
             session.discovery.refresh()
         retry_state = RetryState(
@@ -342,24 +365,19 @@ class ClientCore:
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
         # A non-idempotent write has no id. To remember that it is in doubt, use its method and parameters as a key.
-        action_keys = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.NOT_IDEMPOTENT else []
-        if self._in_doubt.has_any(action_keys):
+        action_keys = [f"{operation.name} {bytes(params).hex()}"] if is_action else []
+        if is_action and self._in_doubt.has_any(action_keys):
             retry_state.mark_in_doubt()
         try:
-            async with asyncio.timeout(deadline_s), session.query_slots:
-                response = await session.discovery.followers.ask(retry_state, params) if is_spread else None
-                if response is None or response.error is not None:
-                    response = await send_with_retries(session.connections, retry_state, lambda: params, response)
-                if is_spread:
-                    # Look for followers only after a query, so that a one-query program opens only one connection.
-                    session.discovery.refresh(for_followers=True)
+            response = await session.send(retry_state, params, deadline_s, is_spread=is_spread)
             answer = decode_value(decoder, response.result)
         except TimeoutError:
             raise retry_state.out_of_time(deadline_s) from None
         except ProtocolError as error:
             raise retry_state.not_understood(f"the answer cannot be read: {error}") from error
         finally:
-            if retry_state.may_have_happened:
+            if is_action and retry_state.may_have_happened:
                 self._in_doubt.add(action_keys)
-        self._in_doubt.settle(action_keys)
+        if is_action:
+            self._in_doubt.settle(action_keys)
         return answer

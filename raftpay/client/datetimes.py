@@ -50,7 +50,7 @@ def in_nanoseconds(query: TimedQuery) -> TimedQuery:
     """Return the query with its datetimes converted to nanoseconds. A value of another type is returned as it is."""
     if isinstance(query, BalancesQuery):
         return replace(query, at=time_bound(query.at, "query.at", is_end=True))
-    if not isinstance(query, AccountQuery | TransferQuery):
+    if not isinstance(query, (AccountQuery, TransferQuery)) or (query.time_from, query.time_to) == (0, TIME_MAX):
         return query
     return replace(
         query,

@@ -156,8 +156,8 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
         number = self.numbers[index]
-        if index == 0:
-            return self._make(self._table.members[number], self._parts[0][0], self._reasons.get(0))
+        if index == 0 and not self._are_repeats:
+            return Outcome(self._table.members[number], self._parts[0][0], self._reasons.get(0))
         position = index if index >= 0 else index + len(self.numbers)
         part = bisect_right(self._starts, position) - 1
         timestamp = self._parts[part][0] + position - self._starts[part]

@@ -9,10 +9,14 @@ A node is near if it is in the client's zone. While no node is known to be near,
 import asyncio
 import contextlib
 import random
+from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
+from math import inf
 from typing import Final
 
 from raftpay.client.attempts import send_with_retries
+from raftpay.client.batchers import EXPIRE_EVERY_S
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.retries import RetryState, is_final
 from raftpay.client.routing import Router
@@ -37,8 +41,11 @@ class FollowerReads:
         self._loop = asyncio.get_running_loop()
         # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
-        # The queries that await a reply, by the address of the follower that was asked.
-        self._waiting: dict[str, dict[asyncio.Future[ReplyOrError | None], None]] = {}
+        # The queries that await a reply, by the address of the follower that was asked, each with the end of its
+        # deadline. A single timer enforces all these deadlines.
+        self._waiting: defaultdict[str, dict[asyncio.Future[ReplyOrError | None], float]] = defaultdict(dict)
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = inf
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._have_answered: set[str] = set()
 
@@ -53,26 +60,33 @@ class FollowerReads:
         with contextlib.suppress(ValueError):
             self.addresses.remove(address)
 
-    async def ask(self, retry_state: RetryState, params: Params) -> RpcResponse | None:
-        """Send a query to the least busy follower, and return its response, or None if the leader must be asked."""
+    async def ask(self, retry_state: RetryState, params: Params, ends_s: float) -> RpcResponse | None:
+        """Send a query to the least busy follower, and return its response, or None if the leader must be asked.
+
+        Raises TimeoutError if there is no response at the loop time `ends_s`.
+        """
         connection = self._choose()
         if connection is None:
             return None
         address = connection.address
         answer: asyncio.Future[ReplyOrError | None] = self._loop.create_future()
-        waiting = self._waiting.setdefault(address, {})
-        waiting[answer] = None
+        waiting = self._waiting[address]
+        waiting[answer] = ends_s
+        if ends_s < self._timer_due_s:
+            self._set_timer(ends_s)
         if address not in self._watches:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
             method = retry_state.method_for(connection.epoch)
-            connection.request(method, params, lambda reply: _settle(answer, reply), coalesces=len(waiting) > 1)
+            connection.request(method, params, partial(_settle, answer), coalesces=len(waiting) > 1)
             retry_state.sent()
             reply = await answer
         except ConnectionError:
             reply = None
         finally:
             del waiting[answer]
+        if reply is None and self._loop.time() >= ends_s:
+            raise TimeoutError
         if isinstance(reply, RpcResponse) and (reply.error is None or is_final(reply.error)):
             self._have_answered.add(address)
             # After "forbidden", ask the leader: the follower may not have applied a recent grant of access yet.
@@ -81,6 +95,7 @@ class FollowerReads:
         return None
 
     async def close(self) -> None:
+        self._set_timer(inf)
         watches = list(self._watches.values())
         for watch in watches:
             watch.cancel()
@@ -88,12 +103,31 @@ class FollowerReads:
 
     def _choose(self) -> Connection | None:
         while self.addresses:
-            address = min(self.addresses, key=lambda one: len(self._waiting.get(one, ())))
+            address = self.addresses[0]
+            for other in self.addresses:
+                if len(self._waiting[other]) < len(self._waiting[address]):
+                    address = other
             self.addresses.remove(address)
             if (connection := self._connections.ready(address)) is not None:
                 self.addresses.append(address)
                 return connection
         return None
+
+    def _set_timer(self, due_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_due_s = due_s
+        self._timer = None if due_s == inf else self._loop.call_at(due_s, self._expire_due)
+
+    def _expire_due(self) -> None:
+        now_s, next_s = self._loop.time(), inf
+        for waiting in self._waiting.values():
+            for answer, ends_s in waiting.items():
+                if ends_s <= now_s:
+                    _settle(answer, None)
+                else:
+                    next_s = min(next_s, ends_s)
+        self._set_timer(max(next_s, now_s + EXPIRE_EVERY_S))
 
     async def _watch(self, address: str) -> None:
         """Probe a follower whose queries go unanswered. If the probe fails, give them up, so they go to the leader.

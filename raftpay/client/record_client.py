@@ -10,7 +10,6 @@ from typing import Any, Final, Generic, cast
 
 from msgspec import Struct, msgpack
 
-from raftpay.client.arguments import EventBatch
 from raftpay.client.async_client import AsyncClient
 from raftpay.client.batchers import LINGER_EVENTS_MAX, BatchedCall, CallResults, LingerBatcher, SharedRequest, Spans
 from raftpay.client.creation import check_known
@@ -76,11 +75,8 @@ class _RecordBatcher(LingerBatcher):
     Each call's results end with all the returned records, and then the one that belongs to the call's first event.
     """
 
-    def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
-        call = super()._new_call(batch, deadline_s)
-        # Give a large batch its own request. If it shared one, the node would return no records for the other calls.
-        call.is_alone |= batch.count >= LINGER_EVENTS_MAX
-        return call
+    # Give a large batch its own request. If it shared one, the node would return no records for the other calls.
+    _alone_count = LINGER_EVENTS_MAX
 
     def _share(self, calls: list[BatchedCall]) -> SharedRequest:
         shared = super()._share(calls)

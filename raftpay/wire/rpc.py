@@ -182,7 +182,8 @@ class RpcDecoder:
         messages: list[RpcMessage] = []
         start = 0
         while start < len(self._buffer):
-            self._check_start(bytes(self._buffer[start : start + 5]))
+            if self._buffer[start] != _MESSAGE_START:
+                self._check_start(bytes(self._buffer[start : start + 5]))
             end = self._find_end(start)
             if end is None:
                 break

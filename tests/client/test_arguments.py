@@ -21,7 +21,8 @@ from raftpay import (
     TransferFlag,
     TransferQuery,
 )
-from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, join_events, parse_address
+from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, encode_ids, join_events, parse_address
+from raftpay.protocol import Operations
 from tests.client.peer import peers
 
 GOOD = Transfer("t", "a", "b", 1)
@@ -178,3 +179,10 @@ def test_amounts_the_ledger_will_refuse_are_its_business() -> None:
     events = [changed(amount=-1), changed(amount=2**63), changed(amount=None), changed(id="x" * 65)]
 
     assert encode_events(TRANSFER_EVENTS, events)[0].count == 4
+
+
+@pytest.mark.parametrize("id_", ["a", "", "é", "x" * 300])
+def test_a_lookup_of_one_id_is_encoded_alike_from_a_list_and_from_a_tuple(id_) -> None:
+    assert encode_ids(Operations.lookup_accounts, [id_], "linearizable") == encode_ids(
+        Operations.lookup_accounts, (id_,), "linearizable"
+    )

@@ -5,8 +5,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftpay import AsyncClient, Rejected
+from raftpay import AsyncClient, NotCommitted, Rejected
 from raftpay.client import MemberInfo, MemberList
+from raftpay.client.core import QUERIES_IN_FLIGHT_MAX
+from tests.client.clock import run_unhurried
 from tests.client.peer import hang_up_before, peers, refuse, stay_silent
 
 
@@ -83,6 +85,29 @@ def test_a_long_query_stays_with_its_follower_and_others_go_around_it():
             await long
 
     asyncio.run(test())
+
+
+def test_queries_that_a_healthy_follower_never_answers_end_at_their_own_deadlines_and_free_their_slots(monkeypatch):
+    monkeypatch.setattr("raftpay.client.core.DEADLINE_S_MIN", 0)
+
+    async def test():
+        async def failure(deadline_s):
+            with pytest.raises(NotCommitted, match=f"no answer within {deadline_s} s") as caught:
+                await client.balance_at("a", 1, deadline_s=deadline_s)
+            ended.append((deadline_s, "never sent" in str(caught.value)))
+
+        async with cluster(sick=1) as (nodes, client):
+            usual, ended = nodes[2].usual, []
+            nodes[2].usual = lambda arrival: arrival.method == "balance_at" or usual(arrival)
+            others = [0.2] * (QUERIES_IN_FLIGHT_MAX - 2)
+
+            await asyncio.gather(*map(failure, [0.3, 0.1, *others, 0.05]))
+
+            assert ended == [(0.05, True), *((deadline_s, False) for deadline_s in (0.1, *others, 0.3))]
+            nodes[2].usual = usual
+            assert await shares(nodes, client, 1) == [0, 0, QUERIES_IN_FLIGHT_MAX + 1]
+
+    run_unhurried(test())
 
 
 def test_a_rejection_is_not_carried_to_the_leader():
