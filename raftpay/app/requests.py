@@ -59,7 +59,7 @@ def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
         get("credit_account") or "",
         _number(get("amount")),
         int(get("code") or 0),
-        int(kind) | _bits(TransferFlag, get("flags", ())),
+        int(kind) | _bits(TransferFlag, names) if (names := get("flags")) else int(kind),
         get("reference") or "",
         get("currency") or "",
         get("target_id") or "",

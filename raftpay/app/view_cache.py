@@ -43,13 +43,17 @@ async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
 
 async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]) -> list[View]:
     """Convert records to JSON views with `view`, such as `TransferView.of`. Raises ClientError."""
-    units = await units_for(client, _currencies(records))
+    currencies = _currencies(records)
+    units = NO_UNITS if currencies <= FIXED else await units_for(client, currencies)
     return [view(record, units) for record in records]
 
 
 def _currencies(records: Sequence[AnyRecord]) -> set[str]:
-    found = set[str]()
+    found: set[str] = set()
     for one in records:
+        if type(one) is TransferRecord or type(one) is AccountRecord:
+            found.add(one.currency)
+            continue
         record = (one.transfer or one.account or one.transaction or one) if isinstance(one, Change) else one
         if isinstance(record, TransactionRecord):
             found.update(leg.currency for leg in record.legs)

@@ -94,7 +94,7 @@ class AccountView(Struct, gc=False):
         return cls(
             record.id,
             *_balances(record, record.currency, units),
-            None if record.available is None else str(record.available),
+            None if (available := record.available) is None else str(available),
             str(record.overdraft_limit),
             record.status,
             names_of(AccountFlag, record.flags),

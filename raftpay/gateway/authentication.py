@@ -37,7 +37,7 @@ _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
 
 
 def token_of(request: web.BaseRequest) -> str:
-    found = _BEARER.fullmatch(request.headers.get("Authorization", ""))
+    found = _BEARER.fullmatch(request.headers.get(hdrs.AUTHORIZATION, ""))
     if found is None:
         raise problem("token", "expected the header `Authorization: Bearer TOKEN`. `raftpay access add` makes a token")
     return found[1]
@@ -50,18 +50,19 @@ def _is_local(host: str) -> bool:
 
 
 def check_local(request: web.BaseRequest) -> None:
-    host = request.headers.get("Host", "localhost").lower()
+    headers = request.headers
+    host = headers.get(hdrs.HOST, "localhost").lower()
     if not _is_local(host):
         raise problem(
             "foreign_page",
             f"found Host {host[:80]!r}, expected localhost or a loopback address: this cluster has no TLS and no "
             "tokens, so it serves only programs on this machine",
         )
-    origin = request.headers.get("Origin")
+    origin = headers.get(hdrs.ORIGIN)
     is_foreign = origin is not None and origin.lower() != f"{request.scheme}://{host}"
     # Browsers fetch images and scripts without an Origin, so check Sec-Fetch-Site too. Following a link is harmless.
-    is_embedded = request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
-    if is_foreign or (is_embedded and request.headers.get("Sec-Fetch-Mode") != "navigate"):
+    is_embedded = headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
+    if is_foreign or (is_embedded and headers.get("Sec-Fetch-Mode") != "navigate"):
         raise problem("foreign_page", "a page of another origin may not use this gateway: call it from your server")
 
 
@@ -117,10 +118,9 @@ class ExposureWarning:
 
     def look_at(self, request: web.BaseRequest) -> None:
         # HTTP/1.0 counts as a sign of a proxy, because by default nginx uses it and adds no forwarding header.
-        headers, sign = request.headers, "HTTP/1.0" if request.version == HttpVersion10 else ""
-        for name in _PROXY_HEADERS:
-            if name in headers:
-                sign = name
+        sign = "HTTP/1.0" if request.version == HttpVersion10 else ""
+        for name in filter(request.headers.__contains__, _PROXY_HEADERS):
+            sign = name
         if sign and time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + _WARN_EVERY_S
             message = (

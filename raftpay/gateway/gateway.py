@@ -3,7 +3,7 @@
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -21,14 +21,24 @@ from raftpay.gateway.authentication import ExposureWarning, Network, source_of
 from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
-from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.limits import ConnectionsByToken, Limits, TokenScheduler
 from raftpay.gateway.losses import add_loss_time, advise_repeat
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
 from raftpay.gateway.request_log import REQUEST_ID, RequestLog
-from raftpay.gateway.routes import HEADERS, LINEAGE, REPEAT, WAIT, ApiCall, HeadAnswered, Route, RouteTable, path_of
+from raftpay.gateway.routes import (
+    HEADERS,
+    LINEAGE,
+    REPEAT,
+    WAIT,
+    ApiCall,
+    Handler,
+    HeadAnswered,
+    Route,
+    RouteTable,
+    path_of,
+)
 from raftpay.gateway.site import StaticSite
 from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.wire.fair_share import FairShare
@@ -146,7 +156,8 @@ class Gateway:
                 await self._log_in(request, token)
             if has_tokens and request.transport is not None:
                 self.connections.assign(request.transport, token)
-            self._count_request(self._requests, token)
+            if not self._requests.try_add(token, 1, self.options.limits.connections_max):
+                raise _busy()
             try:
                 work = self._serve(request, route, id_, token, lineage=lineage, request_id=request_id)
                 return await (self._time.run(token, work) if has_tokens else work)
@@ -174,22 +185,19 @@ class Gateway:
         return error
 
     async def _log_in(self, request: web.BaseRequest, token: str) -> None:
-        self._count_request(self._unauthenticated, source := source_of(request, self.options.trusted_proxies))
+        source = source_of(request, self.options.trusted_proxies)
+        if not self._unauthenticated.try_add(source, 1, self.options.limits.connections_max):
+            raise _busy()
         try:
             await self._clients.logins.check(token, source)
         finally:
             self._unauthenticated.add(source, -1)
 
-    def _count_request(self, requests: FairShare, caller: str) -> None:
-        if not requests.has_room(caller, 1, self.options.limits.connections_max):
-            raise _busy()
-        requests.add(caller, 1)
-
     async def _serve(
         self, request: web.BaseRequest, route: Route, id_: str, token: str, *, lineage: int | None, request_id: str
     ) -> web.StreamResponse:
         clients, limits = self._clients, self.options.limits
-        client = clients.try_get(token, lineage) or clients.reader(token)
+        client = (cached := clients.try_get(token, lineage)) or clients.reader(token)
         id_ = id_ and request_parser.check_path_id(id_, route.method)
         if lineage is not None and (roles := client.known.roles) and roles.isdisjoint(route.roles):
             needed = " or ".join(route.roles)
@@ -212,23 +220,24 @@ class Gateway:
         )
         if request_id:
             call.headers[REQUEST_ID] = request_id
-        length = self._reserve(call, route) if "body" in route.types else 0
+        length = self._reserve(call, route) if (has_body := "body" in route.types) else 0
         clients.hold(client)
         try:
-            given = await self._read(request, route, length, has_query="?" in request.raw_path)
+            given = request_parser.arguments_of(request, route)
+            if has_body:
+                data = await request_parser.read_body(request, length, limits.body_s_max)
+                given["body"] = data if route.decoder is None else request_parser.decode_body(data, route.decoder)
             if lineage is None:
                 reply = await route.handler(call, **given)
             else:
-                handle: Callable[[], Awaitable[object]] = partial(route.handler, call, **given)
-                if request_parser.waits_for_backup(request):
-                    handle = partial(_with_backup, call, handle)
-                reply = await self._write(call, handle, token, lineage)
+                handler = partial(_with_backup, route) if request_parser.waits_for_backup(request) else route.handler
+                reply = await self._write(call, handler, given, lineage, has_writer=cached is not None)
             if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
                 return reply
-            reply = reply if isinstance(reply, bytes) else _encode(reply)
+            reply = reply if type(reply) is bytes else _encode(reply)
             if len(reply) > SHORT_BYTES:
                 return await _send_long(call, route, reply)
-            return reply_with(request, reply, call.status, {"Content-Type": route.gives, **call.headers})
+            return reply_with(call, route.gives, reply)
         except HeadAnswered:
             return call.stream
         finally:
@@ -254,35 +263,40 @@ class Gateway:
         text = "".join(self._counts.lines(reaches_ledger=is_live))
         return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE, **HEADERS})
 
-    async def _write(self, call: ApiCall, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
+    async def _write(
+        self, call: ApiCall, handler: Handler, given: dict[str, object], lineage: int, *, has_writer: bool
+    ) -> object:
         """Run a write. If it is refused after a restore that `raftpay admit` has approved since, retry it once.
 
         A write with a Raftpay-Lineage header is never retried, because its caller wants to learn of the restore.
+        `has_writer` says that the call has the client for ordinary writes to this lineage already.
         """
         try:
-            await self._use_writer(call, token, lineage)
-            return await handle()
+            call.headers[LINEAGE] = str(lineage)
+            if call.is_repeat or not has_writer:
+                await self._use_writer(call, lineage)
+            return await handler(call, **given)
         except (ClientError, ProblemError) as error:
             found = problem_of(error) if isinstance(error, ClientError) else error
             if found.problem.code != "restored" or LINEAGE in call.request.headers:
                 raise
             try:
-                self._swap_client(call, self._clients.reader(token))
+                self._swap_client(call, self._clients.reader(call.token))
                 if await self._admission.look(call.client) == lineage:
                     raise
-                await self._use_writer(call, token, self._admission.lineage)
-                return await handle()
+                await self._use_writer(call, self._admission.lineage)
+                return await handler(call, **given)
             except NotCommitted as later:
                 if isinstance(error, OutcomeUnknown):
                     raise OutcomeUnknown(later.args[0], "Send the same request again") from later
                 raise
 
-    async def _use_writer(self, call: ApiCall, token: str, lineage: int) -> None:
+    async def _use_writer(self, call: ApiCall, lineage: int) -> None:
         call.headers[LINEAGE] = str(lineage)
         if call.is_repeat:
             call.headers[REPEAT] = "true"
-        if call.client is not self._clients.try_get(token, lineage, repeats=call.is_repeat):
-            writer = await self._clients.writer(token, lineage, reader=call.client, repeats=call.is_repeat)
+        if call.client is not self._clients.try_get(call.token, lineage, repeats=call.is_repeat):
+            writer = await self._clients.writer(call.token, lineage, reader=call.client, repeats=call.is_repeat)
             self._swap_client(call, writer)
 
     def _swap_client(self, call: ApiCall, client: RecordClient) -> None:
@@ -298,24 +312,9 @@ class Gateway:
         )
         # Bulk requests cannot use all of this memory, so that room remains for small requests.
         bytes_max = limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0)
-        if not self._body_bytes.has_room(call.token, length, bytes_max):
+        if not self._body_bytes.try_add(call.token, length, bytes_max):
             raise _busy()
-        self._body_bytes.add(call.token, length)
         return length
-
-    async def _read(self, request: web.BaseRequest, route: Route, length: int, *, has_query: bool) -> dict[str, object]:
-        """Parse a request's Idempotency-Key, query and body (at most `length` bytes) into the handler's arguments."""
-        given: dict[str, object] = {}
-        if "key" in route.types:
-            given["key"] = request_parser.key_of(request)
-        if "query" in route.types:
-            given["query"] = request_parser.query_of(request, route.types["query"])
-        elif has_query:
-            request_parser.query_of(request, ApiInput)
-        if "body" in route.types:
-            data = await request_parser.read_body(request, length, self.options.limits.body_s_max)
-            given["body"] = data if route.decoder is None else request_parser.decode_body(data, route.decoder)
-        return given
 
     def _problem_of(self, error: ClientError, token: str, lineage: int | None) -> ProblemError:
         found = problem_of(error)
@@ -326,9 +325,9 @@ class Gateway:
         return found
 
 
-async def _with_backup(call: ApiCall, handle: Callable[[], Awaitable[object]]) -> object:
+async def _with_backup(route: Route, call: ApiCall, **given: object) -> object:
     """Run a write, and wait until it is in the backup. Both use one client, so a restore in between is detected."""
-    reply = await handle()
+    reply = await route.handler(call, **given)
     await call.client.wait_for_backup()
     call.headers[WAIT] = "backup"
     return reply

@@ -12,8 +12,8 @@ from raftpay.errors import ClientError
 from raftpay.gateway.fields import Cursor, Id, Limit
 from raftpay.gateway.problems import ProblemError, problem, refusal
 from raftpay.gateway.routes import REPLAYED, ApiCall
-from raftpay.ledger import Result
-from raftpay.money.units import Units
+from raftpay.ledger import AccountRecord, Result, TransferRecord
+from raftpay.money.units import FIXED, NO_UNITS, Units
 from raftpay.times import with_offset
 
 Record = TypeVar("Record")
@@ -74,6 +74,8 @@ async def record_view(
     call: ApiCall, view: Callable[[view_cache.Record, Units], view_cache.View], record: view_cache.Record
 ) -> view_cache.View:
     """Convert one ledger record to its JSON view, fetching the decimals of its currency if necessary."""
+    if isinstance(record, (AccountRecord, TransferRecord)) and record.currency in FIXED:
+        return view(record, NO_UNITS)
     return (await view_cache.views_of(call.client, view, [record]))[0]
 
 

@@ -103,7 +103,9 @@ class TokenScheduler:
                 reply: Reply = end.value
                 return reply
             finally:
-                turns.charge(token, begun_s)
+                # uvloop's clock counts milliseconds, so it stands still during most slices.
+                if clock() != begun_s:
+                    turns.charge(token, begun_s)
 
     async def _wait_turn(self, token: str) -> None:
         async with self._queues.setdefault(token, asyncio.Semaphore(_WOKEN_MAX)):

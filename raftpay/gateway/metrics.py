@@ -22,7 +22,11 @@ _GROUPS: Final = ("read", "write", "changes")
 _CODES: Final = ("ok", "declined", *KINDS)
 _EDGES_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")
-_CELLS: Final = {key: at for at, key in enumerate(product(_GROUPS, (*_CODES, *_BUCKETS, "sum")))}
+# Each group has a row of these cells, and each worker a row for each group.
+_ROW: Final = {name: at for at, name in enumerate((*_BUCKETS, "sum", *_CODES))}
+_CELLS: Final = {key: at for at, key in enumerate(product(_GROUPS, _ROW))}
+_READ, _WRITE, _CHANGES = (_CELLS[group, _BUCKETS[0]] for group in _GROUPS)
+_SUM, _DECLINED = _ROW["sum"], _ROW["declined"]
 
 
 class RequestCounts:
@@ -37,11 +41,11 @@ class RequestCounts:
         """Count an answered API request and its duration. `code` is the code of its error, or "ok"."""
         if not path.startswith("/v1/"):
             return
-        group = "write" if method not in ("GET", "HEAD") else "changes" if path.startswith("/v1/changes") else "read"
-        cells, own = self._cells, self.worker * len(_CELLS)
-        cells[own + _CELLS[group, code if code in _CODES else "declined"]] += 1
-        cells[own + _CELLS[group, _BUCKETS[bisect_left(_EDGES_S, seconds)]]] += 1
-        cells[own + _CELLS[group, "sum"]] += seconds
+        row = _WRITE if method not in ("GET", "HEAD") else _CHANGES if path.startswith("/v1/changes") else _READ
+        cells, row = self._cells, row + self.worker * len(_CELLS)
+        cells[row + _ROW.get(code, _DECLINED)] += 1
+        cells[row + bisect_left(_EDGES_S, seconds)] += 1
+        cells[row + _SUM] += seconds
 
     def lines(self, *, reaches_ledger: bool) -> Iterator[str]:
         total = {key: sum(self._cells[at :: len(_CELLS)]) for key, at in _CELLS.items()}

@@ -20,13 +20,13 @@ from raftpay.gateway.routes import HEADERS, ApiCall
 SHORT_BYTES: Final = 16 * 1024
 
 
-def reply_with(request: web.BaseRequest, body: bytes, status: int, headers: dict[str, str]) -> web.StreamResponse:
-    """Return a reply with a short body. `headers` are not escaped, so they must not contain any text from a caller."""
+def reply_with(call: ApiCall, media_type: str, body: bytes) -> web.StreamResponse:
+    """Return a reply with a short body. The call's headers are not escaped, so they must hold no text from a caller."""
+    request = call.request
     if request.keep_alive and request.version == HttpVersion11 and request.method != "HEAD":
-        return _ShortReply(
-            b"%b%d\r\n\r\n%b" % (_head(int(time.time()), status, *headers.items()), len(body), body), status
-        )
-    return web.Response(body=body, status=status, headers={**HEADERS, **headers})
+        head = _head(int(time.time()), call.status, media_type, *call.headers.items())
+        return _ShortReply(b"%b%d\r\n\r\n%b" % (head, len(body), body), call.status)
+    return web.Response(body=body, status=call.status, headers={**HEADERS, "Content-Type": media_type, **call.headers})
 
 
 def reply_of(error: ProblemError) -> web.Response:
@@ -51,20 +51,22 @@ def reply_to_other(method: str, methods: Iterable[str]) -> web.Response:
 
 
 @lru_cache(maxsize=64)
-def _head(time_s: int, status: int, *headers: tuple[str, str]) -> bytes:
+def _head(time_s: int, status: int, media_type: str, *headers: tuple[str, str]) -> bytes:
     """Return a reply's encoded status line and headers, ending in "Content-Length: " for the caller to complete."""
-    fields = (*HEADERS.items(), *headers, ("Date", formatdate(time_s, usegmt=True)), ("Content-Length", ""))
+    date = formatdate(time_s, usegmt=True)
+    fields = (*HEADERS.items(), ("Content-Type", media_type), *headers, ("Date", date), ("Content-Length", ""))
     return "\r\n".join([f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", *map(": ".join, fields)]).encode()
 
 
 class _ShortReply(web.StreamResponse):
     """A reply that is already encoded. Using web.Response would take a quarter of the time spent on each payment."""
 
-    keep_alive = True
+    # These replace properties of the base class, whose state is not needed, and so is never built.
+    keep_alive = prepared = True
+    status = 0
 
     def __init__(self, whole: bytes, status: int) -> None:
-        super().__init__(status=status)
-        self._whole = whole
+        self._whole, self.status = whole, status
 
     def force_close(self) -> None:
         self.keep_alive = False

@@ -7,9 +7,10 @@ from functools import cache
 from typing import Any, Final, TypeVar, get_origin
 
 import msgspec
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from raftpay.gateway.fields import OWN_IDS
+from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, REPEAT, WAIT, Route
 from raftpay.ledger.types import ID_LENGTH_MAX
@@ -18,12 +19,14 @@ _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 _PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
 _NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
-_KEY_END: Final = re.compile(rb'"\s*:')
 # Finds an unescaped + before a UTC offset. In a query + means a space, so 2026-01-31+01:00 would be read as 1 a.m.
 _BARE_OFFSET: Final = re.compile(r"[?&](from|to|at)=[^&]*\+(?:0[0-9]|1[0-4])(?::?[0-9]{2})?(?:&|$)")
 _AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
-_SMALL_BYTES: Final = 512
+# So many query strings of at most this length are remembered with their meaning, because callers repeat a few of them.
+_QUERIES_MAX: Final = 256
+_QUERY_LENGTH_MAX: Final = 100
+_queries: Final[dict[tuple[type, str], Any]] = {}
 
 Query = TypeVar("Query", bound=msgspec.Struct)
 
@@ -37,7 +40,9 @@ def check_id(text: str, field: str) -> str:
 
 def check_path_id(text: str, method: str) -> str:
     """Validate the id in a URL path. Ids that the ledger has generated itself are accepted only in a GET."""
-    if " " not in text or not re.fullmatch(OWN_IDS, text):
+    if _ID.fullmatch(text):
+        return text
+    if not re.fullmatch(OWN_IDS, text):
         return check_id(text, "id")
     if method != "GET":
         raise problem(
@@ -83,11 +88,35 @@ def is_repeat(request: web.BaseRequest) -> bool:
     return given == "true"
 
 
+def arguments_of(request: web.BaseRequest, route: Route) -> dict[str, object]:
+    """Parse a request's Idempotency-Key and query into the arguments of its handler."""
+    given: dict[str, object] = {}
+    if "key" in route.types:
+        given["key"] = key_of(request)
+    if "query" in route.types:
+        given["query"] = query_of(request, route.types["query"])
+    elif "?" in request.raw_path:
+        query_of(request, ApiInput)
+    return given
+
+
 def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
     """Parse the query string into `kind`. Unknown parameters are refused, so a mistyped filter is never ignored."""
-    if bare := _BARE_OFFSET.search(request.raw_path):
+    if "+" in request.raw_path and (bare := _BARE_OFFSET.search(request.raw_path)):
         detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
         raise problem("field", detail, field=bare[1])
+    text = request.rel_url.raw_query_string
+    query: Query | None = _queries.get((kind, text))
+    if query is None:
+        query = _parse_query(request, kind)
+        if len(text) <= _QUERY_LENGTH_MAX:
+            if len(_queries) >= _QUERIES_MAX:
+                _queries.clear()
+            _queries[kind, text] = query
+    return query
+
+
+def _parse_query(request: web.BaseRequest, kind: type[Query]) -> Query:
     types = _types_of(kind)
     values: dict[str, object] = {}
     for name in request.query:
@@ -121,7 +150,17 @@ def _typed(text: str, kind: type) -> object:
 
 def length_of(request: web.BaseRequest, route: Route, bytes_max: int) -> int:
     """Check the content headers before the body is read, and return the largest size that the body can have."""
-    given = request.headers.get("Content-Type", "")
+    headers = request.headers
+    if (given := headers.get(hdrs.CONTENT_TYPE, "")) != route.takes:
+        _check_media_type(given, route)
+    if headers.get(hdrs.CONTENT_ENCODING, "identity") != "identity":
+        raise problem("media_type", "found a Content-Encoding, expected an uncompressed body")
+    if (length := int(headers.get(hdrs.CONTENT_LENGTH, bytes_max))) > bytes_max:
+        raise _too_large(bytes_max)
+    return length
+
+
+def _check_media_type(given: str, route: Route) -> None:
     media_type, _, parameters = given.lower().partition(";")
     if media_type.strip() != route.takes:
         # Requiring JSON or XML also prevents CSRF, because a foreign page cannot send those without a CORS preflight.
@@ -131,12 +170,6 @@ def length_of(request: web.BaseRequest, route: Route, bytes_max: int) -> int:
         raise problem("media_type", detail)
     if route.decoder and "charset" in parameters and not re.search("utf-?8", parameters):
         raise problem("media_type", f"found Content-Type {given[:80]!r}, expected UTF-8")
-    if request.headers.get("Content-Encoding", "identity") != "identity":
-        raise problem("media_type", "found a Content-Encoding, expected an uncompressed body")
-    length = request.content_length
-    if length is not None and length > bytes_max:
-        raise _too_large(bytes_max)
-    return bytes_max if length is None else length
 
 
 async def read_body(request: web.BaseRequest, bytes_max: int, timeout_s: float) -> bytes:
@@ -176,15 +209,28 @@ def _check_unique_keys(pairs: list[tuple[str, Any]]) -> None:
 
 
 _check_keys: Final = json.JSONDecoder(object_pairs_hook=_check_unique_keys).decode
-_decode_keys: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_any: Final = msgspec.json.Decoder().decode
+_encode: Final = msgspec.json.Encoder().encode
+_QUOTE: Final = ord('"')
+
+
+def _may_repeat_keys(data: bytes) -> bool:
+    """Return False if no object in this JSON has a key twice. This is several times faster than `_check_keys`.
+
+    Decoding keeps only one of two equal keys, so encoding the result gives fewer quotation marks than there were. Only
+    a mark that is written as an escape sequence could make up for those.
+    """
+    try:
+        return data.find(rb"\u0022") >= 0 or _encode(_decode_any(data)).count(_QUOTE) != data.count(_QUOTE)
+    except msgspec.ValidationError:  # A number is out of range.
+        return True
 
 
 def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
     """Decode a JSON body, refusing duplicate keys. The decoder runs first, and rejects overly deep nesting."""
     try:
         body = decoder.decode(data)
-        # Look for duplicate keys (slow) only if the body is large, or has more `":` than distinct top-level keys.
-        if len(data) > _SMALL_BYTES or len(_KEY_END.findall(data)) != len(_decode_keys(data)):
+        if _may_repeat_keys(data):
             _check_keys(data.decode())
     except msgspec.ValidationError as error:
         raise _malformed(error) from error

@@ -184,9 +184,10 @@ class RouteTable:
         return methods, id_
 
     def _try_find(self, path: str) -> tuple[dict[str, Route] | None, str]:
-        methods, id_ = self._routes.get(path) if "{" not in path else None, ""
+        if path in self._routes and "{" not in path:
+            return self._routes[path], ""
         segments = path.split("/")
-        if methods is None and len(segments) > 3 and segments[3]:
-            id_, segments[3] = unquote(segments[3]) if "%" in path else segments[3], "{id}"
-            methods = self._routes.get("/".join(segments))
-        return methods, id_
+        if len(segments) <= 3 or not (id_ := segments[3]):
+            return None, ""
+        segments[3] = "{id}"
+        return self._routes.get("/".join(segments)), unquote(id_) if "%" in id_ else id_

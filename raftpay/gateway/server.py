@@ -110,6 +110,7 @@ class _Connection(web.RequestHandler):
             auto_decompress=False,
         )
         self._all, self._connections_max = gateway.connections, connections_max
+        self._is_reading_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -122,6 +123,16 @@ class _Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._all.forget(self._counted)
         super().connection_lost(exc)
+
+    def pause_reading(self) -> None:
+        self._is_reading_paused = True
+        super().pause_reading()
+
+    def resume_reading(self, *arguments: bool, **options: bool) -> None:
+        # aiohttp calls this twice for each body, and would run its parser again although nothing was paused.
+        if self._is_reading_paused:
+            self._is_reading_paused = False
+            super().resume_reading(*arguments, **options)
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None

@@ -21,6 +21,8 @@ PendingStatus = Literal["", "pending", "posted", "voided", "expired"]
 
 Item = TypeVar("Item")
 
+_DEBITS_LIMITED: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+_CREDITS_LIMITED: Final = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _PENDING: Final = int(TransferFlag.PENDING)
 _ENDING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 
@@ -90,9 +92,9 @@ class AccountRecord(Struct, frozen=True):
         """
         if self.status != "open":
             return 0
-        if self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
+        if self.flags & _DEBITS_LIMITED:
             return max(0, spendable(self.balance, self.debits_pending, self.overdraft_limit))
-        if self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+        if self.flags & _CREDITS_LIMITED:
             return max(0, -self.balance - self.credits_pending)
         return None
 

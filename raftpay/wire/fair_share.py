@@ -25,6 +25,15 @@ class FairShare:
         if used := self._used.pop(name, 0) + amount:
             self._used[name] = used
 
+    def try_add(self, name: str, amount: int, limit: int) -> bool:
+        """Add `amount` to a caller's usage if there is room for it, and return whether there was."""
+        if self.total + amount > limit and not self.has_room(name, amount, limit):
+            return False
+        if amount:
+            self.total += amount
+            self._used[name] = self._used.get(name, 0) + amount
+        return True
+
     def has_room(self, name: str, amount: int, limit: int) -> bool:
         if self.total + amount <= limit:
             return True

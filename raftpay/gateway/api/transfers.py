@@ -1,6 +1,6 @@
 """The HTTP routes for transfers and holds. Posts, voids and reversals are transfers too, with their own ids."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -44,6 +44,8 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+
+_ALL_TIME: Final = Period()
 
 Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
@@ -286,7 +288,7 @@ async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[Transfe
     if query.id:
         query.check_only_ids()
         return await _page_of(call, Page([record for record in await call.client.lookup_transfers(query.id) if record]))
-    period = period_of(*await in_zone(call, query.zone, query.since, query.until))
+    period = await _period_in_zone(call, query)
     ledger_query = TransferQuery(
         reference=query.reference or None,
         currency=query.currency or None,
@@ -303,13 +305,19 @@ async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[Transfe
 @route("GET", "/v1/accounts/{id}/transfers")
 async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> PageOf[TransferView]:
     """List an account's transfers and holds."""
-    period = period_of(*await in_zone(call, query.zone, query.since, query.until))
+    period = await _period_in_zone(call, query)
     paging = query.limit, query.newest_first, query.cursor
     ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
     page = await call.client.account_transfers(ledger_query)
     if not page.items:
         require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     return await _page_of(call, page)
+
+
+async def _period_in_zone(call: ApiCall, query: PeriodParams | TransferSearch) -> Period:
+    if not query.since and not query.until:
+        return _ALL_TIME
+    return period_of(*await in_zone(call, query.zone, query.since, query.until))
 
 
 async def _page_of(call: ApiCall, page: Page[TransferRecord]) -> PageOf[TransferView]:
