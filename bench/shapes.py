@@ -6,6 +6,7 @@ features: transfers with three pairs of metadata, and transactions of three legs
 stays: cards whose every hold is raised, captured in part and then in full, against ordinary transfers.
 tasks: 64 tasks on one client with a chain of three each, against the same with single transfers.
 holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
+deployed: each shape with TLS and a token that is limited to some accounts, against the same without either.
 
 Rates count every answered transfer or leg, and every result is checked. Processor times include what the nodes do after
 a turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
@@ -30,20 +31,22 @@ import msgspec
 import uvloop
 
 from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
-from raftpay import AsyncClient, Transaction, Transfer, TransferFlag
+from raftpay import AsyncClient, Client, Condition, Transaction, Transfer, TransferFlag
 from raftpay.lab.bench import shapes
+from raftpay.lab.bench.accounts import PREFIX
 from raftpay.lab.bench.loads import PAYERS, TransferSource
 from raftpay.lab.bench.shapes import OrderSource, Shape, ShapedBatch
 from raftpay.lab.drills.verification import wrong_results
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
+from raftpay.protocol import Role
 
 DEADLINE_S: Final = 120.0
 # Nodes that together use less of a core have finished sealing and taking snapshots.
 QUIET_SHARE: Final = 0.15
 QUIET_EVERY_S: Final = 0.1
 QUIET_S_MAX: Final = 10.0
-PARTS: Final = ("batches", "features", "stays", "tasks", "holds")
+PARTS: Final = ("batches", "features", "stays", "tasks", "holds", "deployed")
 # Calls in a turn: each takes a second or two.
 BATCH_CALLS: Final = 40
 TASK_CALLS: Final = 30_000
@@ -59,18 +62,25 @@ SHAPES: Final[dict[str, Shape]] = {
 
 
 @contextmanager
-def new_cluster() -> Iterator[LocalCluster]:
+def new_cluster(settings: str = "") -> Iterator[LocalCluster]:
     with (
         tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder,
-        loaded_cluster(Path(folder, "cluster")) as cluster,
+        loaded_cluster(Path(folder, "cluster"), settings=settings) as cluster,
     ):
         yield cluster
 
 
-def as_transactions(call: list[Transfer], legs: int) -> list[Transaction]:
-    """Each has the id of its first transfer, and names its legs itself."""
+def as_transactions(call: list[Transfer], legs: int, *, has_conditions: bool) -> list[Transaction]:
+    """Each has the id of its first transfer, and names its legs itself. A condition is always met."""
     unnamed = [msgspec.structs.replace(transfer, id="", flags=0) for transfer in call]
-    return [Transaction(call[first].id, unnamed[first : first + legs]) for first in range(0, len(call), legs)]
+    return [
+        Transaction(
+            call[first].id,
+            unnamed[first : first + legs],
+            [Condition(call[first].debit_account, -(10**15))] if has_conditions else [],
+        )
+        for first in range(0, len(call), legs)
+    ]
 
 
 def nodes_s(cluster: LocalCluster) -> float:
@@ -87,7 +97,9 @@ def wait_quiet(cluster: LocalCluster) -> float:
             return used_s
 
 
-async def send(addresses: list[str], calls: list[list[Any]], tasks: int, untimed: int) -> tuple[float, bytes]:
+async def send(
+    cluster: LocalCluster, token: str | None, calls: list[list[Any]], tasks: int, untimed: int
+) -> tuple[float, bytes]:
     """Returns the seconds that the calls after the first `untimed` took, and the result numbers of all.
 
     calls: each has transfers, or transactions.
@@ -99,7 +111,13 @@ async def send(addresses: list[str], calls: list[list[Any]], tasks: int, untimed
             create = client.create_transfers if isinstance(calls[place][0], Transfer) else client.create_transactions
             numbers[place] = (await create(calls[place])).numbers
 
-    async with AsyncClient(addresses, deadline_s=DEADLINE_S, silence_s_max=DEADLINE_S) as client:
+    async with AsyncClient(
+        cluster.addresses,
+        certificate=cluster.config.certificate,
+        token=token,
+        deadline_s=DEADLINE_S,
+        silence_s_max=DEADLINE_S,
+    ) as client:
         for places in (iter(range(untimed)), iter(range(untimed, len(calls)))):
             began_s = time.perf_counter()
             await asyncio.gather(*(pay(places) for _ in range(tasks)))
@@ -111,7 +129,7 @@ class Load:
     """Calls for one cluster, and what they have taken so far.
 
     calls: timed ones in a turn. untimed: so many go before them. rest_s: how long the cluster has work after a turn.
-    legs: send the transfers as transactions of so many.
+    legs: send the transfers as transactions of so many, each with a condition if `has_conditions`.
     rates: of each turn. timed, seconds: of all turns together. sent, nodes_s, client_s: with the untimed calls.
     """
 
@@ -123,6 +141,8 @@ class Load:
     untimed: int = 1
     rest_s: float = 0.0
     legs: int = 0
+    has_conditions: bool = False
+    token: str | None = None
     rates: list[float] = field(default_factory=list)
     timed: int = 0
     seconds: float = 0.0
@@ -133,11 +153,13 @@ class Load:
     def turn(self) -> int:
         """Returns how many holds are open after it."""
         made = list(itertools.islice(self.source, self.untimed + self.calls))
-        calls = [as_transactions(batch.transfers, self.legs) if self.legs else batch.transfers for batch in made]
+        calls: list[list[Any]] = [batch.transfers for batch in made]
+        if self.legs:
+            calls = [as_transactions(call, self.legs, has_conditions=self.has_conditions) for call in calls]
         gc.collect()
         gc.freeze()
         before_s, own_s = nodes_s(self.cluster), time.process_time()
-        seconds, numbers = uvloop.run(send(self.cluster.addresses, calls, self.tasks, self.untimed))
+        seconds, numbers = uvloop.run(send(self.cluster, self.token, calls, self.tasks, self.untimed))
         self.client_s += time.process_time() - own_s
         time.sleep(self.rest_s)
         self.nodes_s += wait_quiet(self.cluster) - before_s
@@ -219,7 +241,7 @@ class Comparison:
             loads = [self._batches(name, cluster, shape) for name, shape in SHAPES.items()]
             self._measure([plain, ordinary, *loads])
         for load in loads:
-            self._compare(load, ordinary, 0.6)
+            self._compare(load, ordinary, 0.8 if load.name == "cards" else 0.6)
         for load in (ordinary, *loads):
             self._compare(load, plain, None)
 
@@ -262,6 +284,30 @@ class Comparison:
             load = self._batches(f"cards, {count:,} open holds", holding, shapes.CARDS)
             self._measure([base, load])
         self._compare(load, base, 0.7)
+
+    def deployed(self) -> None:
+        with new_cluster() as plain, new_cluster("[tls]") as secured:
+            with Client(secured.addresses, certificate=secured.config.certificate) as admin:
+                token = admin.add_access("bench", Role.PAYER, accounts=PREFIX)
+            pairs = list(zip(self._everyday(plain), self._everyday(secured), strict=True))
+            for _, load in pairs:
+                load.name, load.token = f"{load.name}, deployed", token
+            self._measure([load for pair in pairs for load in pair])
+        for base, load in pairs:
+            self._compare(load, base, 0.8)
+
+    def _everyday(self, cluster: LocalCluster) -> list[Load]:
+        calls = self._scaled(TASK_CALLS)
+        alone = Load("one payer", cluster, small_calls(shapes.PAYMENT, self._orders), max(1, calls // 10))
+        single, whole = (
+            Load(name, cluster, small_calls(case, self._orders), calls, PAYERS, untimed=PAYERS)
+            for name, case in (("single", shapes.PAYMENT), ("transaction", shapes.SALE))
+        )
+        bulk, wholes, raised = (self._batches(name, cluster, {}) for name in ("bulk", "conditions", "raises"))
+        whole.legs = wholes.legs = 3
+        wholes.has_conditions, raised.source = True, stays(BATCH_EVENTS_MAX, self._orders)
+        shaped = [self._batches(name, cluster, SHAPES[name]) for name in ("cards", "marketplace")]
+        return [alone, single, whole, bulk, wholes, raised, *shaped]
 
     def _scaled(self, calls: int) -> int:
         return max(1, round(calls * self._scale))
