@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import gc
 import itertools
+import os
 import random
 import sys
 import tempfile
@@ -30,7 +31,7 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
+from bench.cluster import ACCOUNTS, loaded_cluster
 from raftpay import AsyncClient, Client, Condition, Transaction, Transfer, TransferFlag
 from raftpay.lab.bench import shapes
 from raftpay.lab.bench.accounts import PREFIX
@@ -84,7 +85,9 @@ def as_transactions(call: list[Transfer], legs: int, *, has_conditions: bool) ->
 
 
 def nodes_s(cluster: LocalCluster) -> float:
-    return sum(processor_s(cluster, name) for name in cluster.names)
+    """Return the processor time of all nodes. Asking them for it would add to it, above all with TLS."""
+    stats = (Path(f"/proc/{cluster.pid(name)}/stat").read_text().rpartition(")")[2].split() for name in cluster.names)
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
 
 def wait_quiet(cluster: LocalCluster) -> float:

@@ -48,6 +48,14 @@ def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "Tr
     return _try_read(payload)
 
 
+def try_read_request(encoded: bytes | msgspec.Raw) -> "TransferCommand | None":
+    """Parse an encoded CreateTransfers or CreateTransactions as a command of its own, or return None if only Python can.
+
+    This needs the compiled code.
+    """
+    return _try_read(b"\0\x92\0\x91" + encoded)
+
+
 def encode_events(events: Sequence[Account | Transfer]) -> bytes:
     """Encode accounts or transfers as a msgpack array. Empty trailing fields are omitted, because a leader of an older
     release rejects fields that it does not know."""
@@ -87,9 +95,9 @@ def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
 
 
 def scan_transactions(transactions: bytes | memoryview) -> tuple[int, int]:
-    """Scan encoded transactions without decoding them. Return the number of legs, and their flags ORed together.
+    """Scan encoded transactions without decoding them. Return their total weight, and their legs' flags ORed together.
 
-    A count of 0 means that the caller must decode the array to check it. That is always the result without compiled
-    code, and if any transaction has conditions.
+    A weight of 0 means that the caller must decode the array to check it. That is always the result without compiled
+    code.
     """
     return native.applying.scan_transactions(transactions) if native.IS_COMPILED else (0, 0)

@@ -3,9 +3,8 @@
 columns of the open block.
 
 The Python code in ledger/ is the specification, and both work on the same tables. So any rare case (a malformed
-transfer, an import, an overflow, a target that is only on disk) is handed to Python with its linked chain, and the
-batch then continues here. A command that reverses a transaction is left to Python. tests/ledger/both_ways.py compares
-the two implementations.
+transfer, an import, an overflow, a hold that is only on disk) is handed to Python with its linked chain, and the batch
+then continues here. tests/ledger/both_ways.py compares the two implementations.
 
     applying_columns.pxi   Texts, a compact replacement for a list of str
     applying_tables.pxi    IdRows and Deadlines, which replace a dict and a heap
@@ -19,7 +18,10 @@ the two implementations.
     applying_sums.pxi      sums account balances, like ledger/tables/totals.py
     applying_receipts.pxi  encodes the receipt of a transaction
     applying_checks.pxi    the checks that need only a row and the balances
-    applying_rules.pxi     Engine, which applies transfers, chains and transactions, like ledger/rules/
+    applying_rights.pxi    Rights, which says what a caller may see and do, like ledger/rules/permissions.py
+    applying_transfers.pxi TransferRules, which applies one transfer, like ledger/rules/transfers.py
+    applying_rules.pxi     Engine, which applies commands, chains and transactions, like the rest of ledger/rules/
+    applying_screening.pxi Screening, which spares most writes of a limited caller the leader's checks in Python
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Row numbers
 and times have 64 bits.
@@ -31,8 +33,7 @@ from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport int8_t, int32_t, uint8_t, uint16_t, uint32_t
-from libc.stdio cimport sprintf
-from libc.string cimport memchr, memcmp, memcpy, memmove, memset
+from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -83,7 +84,9 @@ cdef enum:
     METADATA_BYTES_MAX = 8192
     LEGS_MAX = 256
     CONDITIONS_MAX = 16
-    DETAILS_BYTES_MAX = 32 + CONDITIONS_MAX * (64 + 2 * ID_LENGTH_MAX)
+    DETAILS_BYTES_MAX = 64 + 2 * ID_LENGTH_MAX + CONDITIONS_MAX * (64 + 2 * ID_LENGTH_MAX)
+    # The ids of a payment file's transfers begin with a hash of this length and a colon (server/account_scope.py).
+    FILE_HASH_LENGTH = 32
     # These are the msgpack tags of two request types, and NoteKind.TRANSACTION.
     CREATE_TRANSFERS = 2
     CREATE_TRANSACTIONS = 6
@@ -135,6 +138,8 @@ cdef enum:
     BALANCING = BALANCING_DEBIT | BALANCING_CREDIT
     CLOSING = CLOSING_DEBIT | CLOSING_CREDIT
     ENDING = POST | VOID | EXPIRY
+    TARGETED = POST | VOID | ADJUST | REVERSAL
+    USES_CREDIT = CLOSING_CREDIT | BALANCING_CREDIT
 
 # These are the statuses of a hold (ledger/tables/holds.py).
 cdef enum:
@@ -160,4 +165,7 @@ include "applying_rows.pxi"
 include "applying_sums.pxi"
 include "applying_receipts.pxi"
 include "applying_checks.pxi"
+include "applying_rights.pxi"
+include "applying_transfers.pxi"
 include "applying_rules.pxi"
+include "applying_screening.pxi"

@@ -12,6 +12,10 @@ cdef inline bint _names(int32_t named, int32_t account) noexcept:
     return named == account or named == UNNAMED
 
 
+cdef inline int _not_found(Event *event) noexcept:
+    return REVERSED_TRANSFER_NOT_FOUND if event.flags & REVERSAL else PENDING_TRANSFER_NOT_FOUND
+
+
 cdef inline void _prefetch_balances(Balances *of, int32_t dr, int32_t cr) noexcept:
     prefetch(&of.guards[dr])
     prefetch(&of.guards[cr])
@@ -63,12 +67,17 @@ cdef int _check_post(Balances *of, Row *row, Row *hold) noexcept:
     return result if result or row.amount <= hold.amount else _check_limits(of, row, row.amount - hold.amount)
 
 
-cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total) noexcept:
-    """Check an adjustment of a hold to the new `total`, and fill in `row` as a void of the hold's current row."""
+cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total, bint may_debit) noexcept:
+    """Check an adjustment of a hold to the new `total`, and fill in `row` as a void of the hold's current row.
+
+    `may_debit` says whether the caller may use the hold's debit account.
+    """
     cdef int64 captured = _captured_before(hold), rest = hold.amount if total == NO_AMOUNT else total - captured
     if rest < 0 or hold.flags & CLOSING or <wide>row.timeout_s * NANOSECONDS + row.timestamp > AMOUNT_MAX:
         return ASK
     row.flags, row.amount, row.hold_total = row.flags | VOID, hold.amount, captured + rest
-    if rest > hold.amount:
-        return _check_open(of, row) or _check_limits(of, row, rest - hold.amount)
-    return _check_open(of, row) if 0 < _expiry_of(hold) < _expiry_of(row) else CREATED
+    if rest <= hold.amount and not 0 < _expiry_of(hold) < _expiry_of(row):
+        return CREATED
+    if not may_debit:
+        return TARGET_NOT_PERMITTED
+    return _check_open(of, row) or (_check_limits(of, row, rest - hold.amount) if rest > hold.amount else CREATED)

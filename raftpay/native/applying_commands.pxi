@@ -2,11 +2,18 @@
 
 cdef struct Transaction:
     # A parsed Transaction of ledger/types.py, whose legs are the events [first, end). Python handles it unless
-    # `is_usual` is set. `conditions` is a msgpack array, or empty. `reference` is the text for its note row.
-    Text id, metadata, conditions, reference, encoded
+    # `is_usual` is set. `conditions` is a msgpack array, or empty. `reference` is the text for its note row. A
+    # transaction has either legs or `reverses`.
+    Text id, metadata, conditions, reverses, reference, encoded
     Py_ssize_t first, end
     uint64 fingerprint
     bint is_usual
+
+
+cdef struct Target:
+    # A leg of a transaction that is being reversed, and the flag (VOID or REVERSAL) of the transfer that undoes it.
+    Span id
+    int flags
 
 
 cdef struct Condition:
@@ -48,21 +55,52 @@ cdef Text _read_conditions(Log *log, bint *are_valid) noexcept:
     return Text(start, log.at - start if count else 0)
 
 
-cdef Py_ssize_t _put_conditions(char *start, const uint8_t *payload, Text conditions) noexcept:
-    """Write valid conditions as JSON, like `encode_note_details`. Return the size, at most DETAILS_BYTES_MAX."""
-    cdef Log log = Log(payload, conditions.start, conditions.start + conditions.size, False)
+cdef inline char *_put_literal(char *to, const char *text) noexcept:
+    memcpy(to, text, strlen(text))
+    return to + strlen(text)
+
+
+cdef inline char *_put_decimal(char *to, int64 number) noexcept:
+    cdef uint64 rest = -<uint64>number if number < 0 else <uint64>number
+    cdef char digits[20]
+    cdef int first = 20
+    while rest or first == 20:
+        first -= 1
+        digits[first] = <char>(c'0' + rest % 10)
+        rest //= 10
+    if number < 0:
+        to = _put_literal(to, "-")
+    memcpy(to, digits + first, 20 - first)
+    return to + 20 - first
+
+
+cdef Py_ssize_t _put_details(char *start, const uint8_t *payload, Transaction *txn) noexcept:
+    """Write the valid `conditions` and `reverses` of a transaction, which must have one of them, like
+    `encode_note_details`. Return the size, at most DETAILS_BYTES_MAX."""
+    cdef Log log = Log(payload, txn.conditions.start, txn.conditions.start + txn.conditions.size, False)
     cdef Condition condition
     cdef int side
-    cdef char *to = start + sprintf(start, '{"conditions":[')
-    for _ in range(_read_array(&log)):
-        _read_condition(&log, &condition)
-        to[0] = c'['
-        to = _put_quoted(to + 1, _span(payload, condition.account_id), c',')
-        for side in range(2):
-            to += sprintf(to, "%lld,", condition.bounds[side]) if condition.has_bound[side] else sprintf(to, "null,")
-        to += sprintf(to, "true],") if condition.with_holds else sprintf(to, "false],")
-    to[-1], to[0] = c']', c'}'
-    return to + 1 - start
+    cdef char *to = _put_literal(start, "{")
+    if txn.conditions.size:
+        to = _put_literal(to, '"conditions":[')
+        for _ in range(_read_array(&log)):
+            _read_condition(&log, &condition)
+            to = _put_quoted(_put_literal(to, "["), _span(payload, condition.account_id), c',')
+            for side in range(2):
+                to = _put_decimal(to, condition.bounds[side]) if condition.has_bound[side] else _put_literal(to, "null")
+                to = _put_literal(to, ",")
+            to = _put_literal(to, "true],") if condition.with_holds else _put_literal(to, "false],")
+        to = _put_literal(to - 1, "],")
+    if txn.reverses.size:
+        to = _put_quoted(_put_literal(to, '"reverses":'), _span(payload, txn.reverses), c',')
+    to[-1] = c'}'
+    return to - start
+
+
+cdef inline Span _leg_id(char *to, Span of, int index) noexcept:
+    """Write the default id of a leg: the transaction's id, a slash and the leg's index. It is up to 4 bytes longer."""
+    memcpy(to, of.at, of.size)
+    return Span(to, _put_decimal(_put_literal(to + of.size, "/"), index) - to)
 
 
 cdef inline Text _read_leg_head(Log *log, uint32_t *fields, uint32_t *legs) noexcept:
@@ -71,12 +109,12 @@ cdef inline Text _read_leg_head(Log *log, uint32_t *fields, uint32_t *legs) noex
     _expect(log, 2 <= fields[0] <= 5)
     cdef Text id_ = _read_text(log)
     legs[0] = _read_array(log)
-    _expect(log, _is_id_or_empty(log, id_) and 0 < legs[0] <= LEGS_MAX)
+    _expect(log, _is_id_or_empty(log, id_) and legs[0] <= LEGS_MAX)
     return id_
 
 
 def scan_transactions(events):
-    """Return the number of legs and the union of their flags, for `scan_transactions` in ledger/command_codec.py."""
+    """Return the weight and the flags of the legs, for `scan_transactions` in ledger/command_codec.py."""
     cdef Py_buffer view
     PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
     try:
@@ -87,7 +125,8 @@ def scan_transactions(events):
 
 cdef tuple _count_legs(Log log):
     cdef Event event
-    cdef Text metadata
+    cdef Text metadata, reverses
+    cdef bint are_valid = True
     cdef uint32_t fields, legs
     cdef Py_ssize_t count = 0
     cdef int flags = 0
@@ -97,12 +136,14 @@ cdef tuple _count_legs(Log log):
             _read_event(&log, &event)
             _expect(&log, event.is_clean)
             flags |= _scanned_flags(&event)
-        _expect(&log, fields < 3 or not _read_array(&log))
+        if fields > 2:
+            _read_conditions(&log, &are_valid)
         metadata = _read_metadata(&log) if fields > 3 else Text(0, 0)
-        _expect(&log, fields < 5 or not _read_text(&log).size)
+        reverses = _read_text(&log) if fields > 4 else Text(0, 0)
+        _expect(&log, are_valid and _is_id_or_empty(&log, reverses) and (legs == 0) != (reverses.size == 0))
         if log.is_unsupported or (metadata.size and not _is_metadata(log.payload, metadata)):
             return 0, 0
-        count += legs
+        count += legs or LEGS_MAX
     return count if log.at == log.end and not log.is_unsupported else 0, flags
 
 
@@ -132,7 +173,7 @@ def pack_transactions(bytes transactions not None):
 
 @cython.final
 cdef class TransferCommand:
-    """A parsed log entry that holds only transfers, and transactions that have explicit legs.
+    """A parsed log entry that holds only transfers and transactions.
 
     For each request, `sizes` has its number of events, `are_transactions` its kind, and `_callers` its sender.
     `_events` holds all transfers and legs.
@@ -200,7 +241,7 @@ cdef class TransferCommand:
             self.sizes.append(size)
             self.are_transactions.append(tag == CREATE_TRANSACTIONS)
             self._read_caller(&log, fields > 2)
-        if not self._count or log.at != log.end or log.is_unsupported:
+        if not self._size or log.at != log.end or log.is_unsupported:
             return False
         if self._made_size:
             self._payload += memoryview(self._made)[: self._made_size]
@@ -257,17 +298,18 @@ cdef class TransferCommand:
             is_clean, txn.reference = True, Text(0, 0)
             txn.conditions = _read_conditions(log, &is_clean) if fields > 2 else Text(0, 0)
             txn.metadata = _read_metadata(log) if fields > 3 else Text(0, 0)
-            # Reversing a transaction is left to Python, because it needs rows that only Python can load.
-            _expect(log, fields < 5 or not _read_text(log).size)
+            txn.reverses = _read_text(log) if fields > 4 else Text(0, 0)
+            _expect(log, (legs == 0) != (txn.reverses.size == 0))
             if log.is_unsupported:
                 return 0
             txn.end, txn.encoded.size = self._count, log.at - txn.encoded.start
+            is_clean = is_clean and _is_id_or_empty(log, txn.reverses)
             is_clean = is_clean and (not txn.metadata.size or _is_metadata(log.payload, txn.metadata))
             if not is_clean:
                 self.decoded_transaction(txn)  # Raise any decoding error before the command is applied.
             txn.is_usual = is_clean and txn.id.size != 0
-            if txn.is_usual and txn.conditions.size:
-                made = _put_conditions(self._room(DETAILS_BYTES_MAX), log.payload, txn.conditions)
+            if txn.is_usual and (txn.conditions.size or txn.reverses.size):
+                made = _put_details(self._room(DETAILS_BYTES_MAX), log.payload, txn)
                 txn.reference = self._keep(log, made)
             self._complete_legs(log, txn)
             self._transaction_count += 1
@@ -284,7 +326,7 @@ cdef class TransferCommand:
         for place in range(txn.first, txn.end):
             leg = &self._events[place]
             if not leg.id.size:
-                leg.id = self._made_id(log, txn.id, place - txn.first)
+                leg.id = self._made_id(log, _span(log.payload, txn.id), place - txn.first)
             txn.is_usual &= leg.value_date == self._events[txn.first].value_date
             if not txn.is_usual or leg.flags & LINKED or leg.id.size > ID_LENGTH_MAX:
                 leg.is_usual = False
@@ -309,16 +351,14 @@ cdef class TransferCommand:
         _expect(log, log.end + self._made_size <= PAYLOAD_BYTES_MAX)
         return Text(<uint32_t>(log.end + self._made_size - size), <uint32_t>size)
 
-    cdef Text _made_id(self, Log *log, Text of, int index) except *:
-        """Generate the default id of a leg: the transaction's id, a slash and the leg's index."""
-        cdef int place, digits = 1 if index < 10 else 2 if index < 100 else 3
-        cdef char *to = self._room(of.size + 1 + digits)
-        memcpy(to, log.payload + of.start, of.size)
-        to[of.size] = c'/'
-        for place in range(digits, 0, -1):
-            to[of.size + place] = <char>(c'0' + index % 10)
-            index //= 10
-        return self._keep(log, of.size + 1 + digits)
+    cdef Text _made_id(self, Log *log, Span of, int index) except *:
+        return self._keep(log, _leg_id(self._room(of.size + 4), of, index).size)
+
+    cdef Text _made_copy(self, Log *log, Span text) except *:
+        cdef char *to = self._room(text.size)
+        if text.size:
+            memcpy(to, text.at, text.size)
+        return self._keep(log, text.size)
 
     cdef Text _made_metadata(self, Log *log, Text shared, Text own) except *:
         """Generate the stored text of the merged metadata. An empty result means that Python must handle it."""
@@ -349,6 +389,34 @@ cdef class TransferCommand:
             self._transactions[place].fingerprint = _fingerprint(self.span(self._transactions[place].id))
             self._id_bytes += self._transactions[place].id.size
         return 0
+
+    cdef TransferCommand undoing(self, Transaction *txn, Target *targets, int count, Span inherited):
+        """Return a command whose one transaction is the reversal `txn`, with a leg for each of the `targets`.
+
+        `inherited` is the metadata for its note row, in case `txn` has none.
+        """
+        cdef TransferCommand made = TransferCommand.__new__(TransferCommand)
+        cdef Log log = Log(NULL, 0, 0, False)
+        cdef Text shared = made._made_copy(&log, self.span(txn.metadata))
+        cdef Event *leg
+        cdef int index
+        made._memory, made._transaction_memory = bytearray(count * sizeof(Event)), bytearray(sizeof(Transaction))
+        made._events, made._count = <Event *>PyByteArray_AS_STRING(made._memory), count
+        made._transactions, made._transaction_count = <Transaction *>PyByteArray_AS_STRING(made._transaction_memory), 1
+        made._transactions.id, made._transactions.end = made._made_copy(&log, self.span(txn.id)), count
+        made._transactions.metadata = shared if shared.size else made._made_copy(&log, inherited)
+        made._transactions.conditions = made._made_copy(&log, self.span(txn.conditions))
+        made._transactions.reference = made._made_copy(&log, self.span(txn.reference))
+        for index in range(count):
+            leg = &made._events[index]
+            leg.id = made._made_id(&log, self.span(txn.id), index)
+            leg.target_id, leg.metadata = made._made_copy(&log, targets[index].id), shared
+            leg.amount, leg.flags = NO_AMOUNT, targets[index].flags | (LINKED if index + 1 < count else 0)
+            leg.debit = leg.credit = leg.likely_debit = leg.likely_credit = UNNAMED
+            leg.is_clean = leg.is_usual = leg.id.size <= ID_LENGTH_MAX
+        made._payload = PyByteArray_AS_STRING(made._made)[: made._made_size]
+        made._examine()
+        return made
 
     cdef inline Span span(self, Text text) noexcept:
         return _span(<const uint8_t *>PyBytes_AS_STRING(self._payload), text)

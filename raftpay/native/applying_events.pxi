@@ -105,14 +105,34 @@ cdef inline bint _is_id_or_empty(Log *log, Text text) noexcept:
     return text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
 
 
-cdef bint _is_text(Span text, Py_ssize_t length_max) except -1:
+cdef bint _is_text(Span text, Py_ssize_t length_max) noexcept:
     """Return whether the text is valid UTF-8 with at most `length_max` characters."""
     if _is_ascii(text):
         return text.size <= length_max
-    try:
-        return len(text.at[: text.size].decode()) <= length_max
-    except UnicodeDecodeError:
-        return False
+    cdef const uint8_t *at = <const uint8_t *>text.at
+    cdef const uint8_t *end = at + text.size
+    cdef Py_ssize_t length = 0
+    cdef int size
+    while at < end:
+        size = 1 if at[0] < 0x80 else _character_size(at, end - at)
+        if not size:
+            return False
+        at, length = at + size, length + 1
+    return length <= length_max
+
+
+cdef inline int _character_size(const uint8_t *at, Py_ssize_t left) noexcept:
+    """Return the size of the character that begins with a byte from 0x80 on, or 0 if it is not valid UTF-8."""
+    if left < 2 or at[1] & 0xC0 != 0x80 or not 0xC2 <= at[0] <= 0xF4:
+        return 0
+    if at[0] < 0xE0:
+        return 2
+    # The second byte rules out overlong forms, surrogates, and numbers above U+10FFFF.
+    if at[1] < (0xA0 if at[0] == 0xE0 else 0x90 if at[0] == 0xF0 else 0x80):
+        return 0
+    if at[1] > (0x9F if at[0] == 0xED else 0x8F if at[0] == 0xF4 else 0xBF) or left < 3 or at[2] & 0xC0 != 0x80:
+        return 0
+    return 3 if at[0] < 0xF0 else 4 if left > 3 and at[3] & 0xC0 == 0x80 else 0
 
 
 cdef inline uint32_t _read_map(Log *log) noexcept:
@@ -136,7 +156,7 @@ cdef inline Text _read_metadata(Log *log) noexcept:
     return Text(start, log.at - start if pairs else 0)
 
 
-cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
+cdef bint _is_metadata(const uint8_t *payload, Text metadata) noexcept:
     """Return whether an already parsed metadata map is within the limits on its pairs, keys and values."""
     cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
     cdef uint32_t pairs = _read_map(&log)

@@ -1,54 +1,41 @@
 # Applies transfers, linked chains and transactions by the rules of ledger/rules/. Part of applying.pyx.
 
 @cython.final
-cdef class Engine(Tables):
+cdef class Engine(TransferRules):
     """Applies TransferCommands to the ledger's tables and expires holds, calling Python for the rare cases.
 
     `ask` is the Python fallback for a chain of transfers, and `ask_transaction` for a transaction. `spends_id` is
-    SPENDS_ID of ledger/rules/transfers.py. `answered` counts the transfers and legs decided without Python.
+    SPENDS_ID of ledger/rules/transfers.py. `answered` counts the transfers, legs and reversals of transactions that
+    were decided without Python.
 
-    Adding `_shift` to an event's index gives the index of its result, and the offset of its time. `_name` and `_caller`
-    are the current caller as str and as UTF-8. If that caller `_is_limited` to a prefix, its refusals and targets are
-    left to Python. `_offset_minutes` and `_closed` cache the Calendar once `_uses_cards` is set.
+    Adding `_shift` to an event's index gives the index of its result, and the offset of its time. `_name` is the sender
+    of the current request.
     """
 
     cdef object _ask, _ask_transaction
     cdef tuple _spends_id
-    cdef Names _names
-    cdef InternedTexts _currencies
     cdef list _results, _receipts
     cdef bytearray _receipt
-    cdef dict _failed_ids, _prefetched, _prefetched_newest
-    cdef TransferCommand _command
-    cdef int _version
     cdef Py_ssize_t _next_prefetch, _shift
-    cdef bint _has_one_currency, _is_limited, _uses_cards
-    cdef int64 _offset_minutes, _closed
     cdef str _name
-    cdef bytes _caller
     cdef readonly int64 answered
 
-    def __init__(self, tables, ask, ask_transaction, tuple spends_id not None):
-        Tables.__init__(self, tables)
+    def __init__(self, tables, ask, ask_transaction, tuple spends_id not None, dict masked not None):
+        TransferRules.__init__(self, tables, masked)
         self._ask, self._ask_transaction, self._spends_id = ask, ask_transaction, spends_id
-        self._names, self._receipt = tables.accounts.rows, bytearray(RECEIPT_BYTES_MAX)
-        self._currencies = tables.accounts.currencies
-        self._failed_ids, self._prefetched = tables.failed_ids, tables.transfers.prefetched
-        self._prefetched_newest = tables.transfers.prefetched_newest
+        self._receipt = bytearray(RECEIPT_BYTES_MAX)
 
     def ids_to_prefetch(self, TransferCommand command not None):
-        """Return the arguments for RowHistory.prefetch: the ids to look up on disk, and the `refunded_ids`.
+        """Return the arguments for RowHistory.prefetch: the ids to look up on disk, `refunded_ids` and `reversed_ids`.
 
         The first are the non-empty ids of the command's transfers and transactions, and of targets not in memory.
         """
         cdef Texts ids = Texts()
-        cdef list refunded_ids = []
+        cdef list refunded_ids = [], reversed_ids = []
         cdef bint is_found
         cdef Event *event
         cdef Py_ssize_t place
-        cdef Event *ahead
         cdef Row row
-        cdef int step
         ids.reserve(command._id_bytes)
         _reserve(ids._ends, command._count)
         for place in range(command._count):
@@ -57,18 +44,14 @@ cdef class Engine(Tables):
         for place in range(command._transaction_count):
             if command._transactions[place].id.size:
                 ids.add(command.span(command._transactions[place].id))
+            if command._transactions[place].reverses.size:
+                self._name_reversed(command, &command._transactions[place], ids, reversed_ids)
         if not command._target_bytes:
-            return ids, refunded_ids
+            return ids, refunded_ids, reversed_ids
         self._begin()
         for place in range(command._count):
             event = &command._events[place]
-            if place + 3 * AHEAD < command._count:
-                prefetch(self._rows.slot((event + 3 * AHEAD).target_fingerprint))
-                prefetch(self._newest.slot((event + 3 * AHEAD).target_fingerprint))
-                for step in range(2):
-                    ahead = event + (2 - step) * AHEAD
-                    if ahead.target_id.size:
-                        self._prefetch_row(ahead.target_fingerprint, step, ahead)
+            self._prefetch_targets(command, place)
             if not event.target_id.size:
                 continue
             is_found = self._find_target(event.target_fingerprint, command.span(event.target_id), &row)
@@ -78,7 +61,28 @@ cdef class Engine(Tables):
             if event.flags & REVERSAL and (not is_found or row.flags & REVERSAL):
                 refunded_ids.append(command.text(event.target_id))
         self._end()
-        return ids, refunded_ids
+        return ids, refunded_ids, reversed_ids
+
+    cdef int _name_reversed(self, TransferCommand command, Transaction *txn, Texts ids, list reversed_ids) except -1:
+        """Add the ids that the legs of a reversal may get, and its target unless that needs no row on disk."""
+        cdef Span target = command.span(txn.reverses)
+        cdef char id_[ID_LENGTH_MAX + 4]
+        cdef Py_ssize_t index, count = LEGS_MAX
+        cdef Row note, leg
+        self._begin()
+        cdef bint needs_disk = not self._find(_fingerprint(target), target, &note) or note.flags != NOTE
+        if not needs_disk:
+            count = min(count, note.row - note.link)
+            for index in range(note.row - note.link):
+                self._read(note.link + index, &leg)
+                needs_disk |= leg.flags & REVERSAL != 0
+        self._end()
+        if needs_disk:
+            ids.add(target)
+            reversed_ids.append(command.text(txn.reverses))
+        for index in range(count):
+            ids.add(_leg_id(id_, command.span(txn.id), index))
+        return 0
 
     def release_due(self, int64 time, Py_ssize_t count_max):
         """Expire up to `count_max` holds that are due at `time`, like LedgerTables.release_due."""
@@ -127,13 +131,14 @@ cdef class Engine(Tables):
                 first += size
             done += size
         self._end()
+        self._release_texts()
         self._command = self._results = self._receipts = None
         return results, receipts
 
     cdef inline int _begin_request(self, str name) except -1:
         if name is not self._name:
             self._tables.begin_request(name)
-            self._name, self._caller, self._is_limited = name, self._tables.caller.encode(), bool(self._tables.prefix)
+            self._name, self._rights = name, Rights(self._tables.caller, self._tables.access, self._names._texts)
         return 0
 
     cdef int _find_accounts(self) except -1:
@@ -243,7 +248,7 @@ cdef class Engine(Tables):
         for place in range(failed - 1, first - 1, -1):
             self._roll_back(&events[place])
         self._last_timestamp = last_timestamp
-        if result == ASK or self._is_limited:
+        if result == ASK:
             return False
         if result == EXISTS and failed == first:
             return self._try_repeated(first, end)
@@ -260,7 +265,8 @@ cdef class Engine(Tables):
         cdef Row found
         for place in range(first + 1, end):
             event = &self._command._events[place]
-            if not self._is_supported(event) or not self._find(event.fingerprint, self._command.span(event.id), &found):
+            self._release_texts()
+            if not self._is_supported(event) or not self._find_stored(event.fingerprint, event.id, &found):
                 return False
             if not self._repeats(event, &found):
                 return False
@@ -272,14 +278,17 @@ cdef class Engine(Tables):
 
     cdef int _create_transaction(self, Transaction *txn, Py_ssize_t place) except -1:
         """Apply a transaction, falling back to Python if necessary. `place` is the index of its result."""
-        cdef int result = self._try_transaction(txn, self._command.time + place) if txn.is_usual else ASK
+        cdef int64 time = self._command.time + place
+        cdef int result = ASK
+        if txn.is_usual:
+            result = self._try_reversal(txn, time) if txn.reverses.size else self._try_transaction(txn, time)
         if result != ASK:
             self._results[place] = result
-            self.answered += txn.end - txn.first
+            self.answered += txn.end - txn.first or 1
             return 0
         self._end()
         decoded = self._command.decoded_transaction(txn)
-        self._results[place], receipt = self._ask_transaction(decoded, self._command.time + place)
+        self._results[place], receipt = self._ask_transaction(decoded, time)
         self._receipts.append(receipt)
         return self._begin()
 
@@ -305,12 +314,12 @@ cdef class Engine(Tables):
             result = self._check_conditions(txn.conditions, &index)
         if result == CREATED:
             self._receipts.append(_receipt(room, self._open, first, self._names._texts, &self._of))
-            self._note_transaction(self._command, txn, self._caller_span(), first)
+            self._note_transaction(self._command, txn, self._rights.name, first)
             return CREATED
         for place in range(done - 1, txn.first - 1, -1):
             self._roll_back(&events[place])
         self._last_timestamp = last_timestamp
-        if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED or self._is_limited:
+        if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED:
             return ASK
         self._tables.record_failure(self._command.text(txn.id), result, index + 1)
         self._receipts.append(_refusal(room, result, index, done == txn.end))
@@ -325,12 +334,10 @@ cdef class Engine(Tables):
             leg = &self._command._events[place]
             if not self._is_supported(leg) or leg.fingerprint == txn.fingerprint:
                 return ASK
-        if self._find(txn.fingerprint, self._command.span(txn.id), &note):
-            return EXISTS if not self._is_limited and self._repeats_transaction(txn, &note) else ASK
-        if self._failed_ids or self._prefetched:
-            id_ = self._command.text(txn.id)
-            return ASK if id_ in self._prefetched else ID_ALREADY_FAILED if id_ in self._failed_ids else CREATED
-        return CREATED
+        self._release_texts()
+        if self._find_stored(txn.fingerprint, txn.id, &note):
+            return EXISTS if self._repeats_transaction(txn, &note) else ASK
+        return ID_ALREADY_FAILED if self._has_failed(txn.fingerprint, txn.id) else CREATED
 
     cdef bint _repeats_transaction(self, Transaction *txn, Row *note) except -1:
         """Return True if the transaction is certainly a retry of the stored one whose note row is `note`."""
@@ -341,7 +348,7 @@ cdef class Engine(Tables):
             return False
         for index in range(txn.end - txn.first):
             leg = &self._command._events[txn.first + index]
-            if not self._find(leg.fingerprint, self._command.span(leg.id), &found) or found.row != note.link + index:
+            if not self._find_stored(leg.fingerprint, leg.id, &found) or found.row != note.link + index:
                 return False
             found.transaction_id.size = 0
             if not self._repeats(leg, &found):
@@ -349,6 +356,50 @@ cdef class Engine(Tables):
         return _is_same(note.reference, self._command.span(txn.reference)) and _is_same(
             note.metadata, self._command.span(txn.metadata)
         )
+
+    cdef int _try_reversal(self, Transaction *txn, int64 time) except -1:
+        """Like `_try_transaction`, for a new transaction that reverses one in memory."""
+        cdef TransferCommand command = self._command
+        cdef Span reversed_id = command.span(txn.reverses)
+        cdef Py_ssize_t next_prefetch = self._next_prefetch
+        cdef Target targets[LEGS_MAX]
+        cdef Row note
+        self._release_texts()
+        if self._version < 5 or self._find_stored(txn.fingerprint, txn.id, &note):
+            return ASK
+        if not self._find(_fingerprint(reversed_id), reversed_id, &note) or note.flags != NOTE:
+            return ASK
+        cdef int count = self._list_targets(&note, targets)
+        if not count:
+            return ASK
+        self._command, self._next_prefetch = command.undoing(txn, targets, count, note.metadata), count
+        cdef int result = self._try_transaction(self._command._transactions, time)
+        self._command, self._next_prefetch = command, next_prefetch
+        return result
+
+    cdef int _list_targets(self, Row *note, Target *targets) except -1:
+        """List the legs to undo, last leg first, like `_undoing`. Return their number, or 0 if Python must decide."""
+        cdef Row leg, newest
+        cdef int64 number
+        cdef int count = 0
+        cdef uint8_t status
+        cdef bint is_visible = False
+        for number in range(note.row - 1, note.link - 1, -1):
+            self._read(number, &leg)
+            is_visible |= self._rights.sees(&leg)
+            if leg.flags & VOID or _is_successor(leg.flags):
+                continue
+            if leg.flags & PENDING:
+                self._find_target(_fingerprint(leg.id), leg.id, &newest)
+                status = self._deadlines.status(newest.link)[0]
+                if status == POSTED or _captured_before(&newest):
+                    return 0
+                if status != PENDING_OPEN:
+                    continue
+            assert count < LEGS_MAX
+            targets[count] = Target(leg.id, VOID if leg.flags & PENDING else REVERSAL)
+            count += 1
+        return count if is_visible else 0
 
     cdef int _check_conditions(self, Text conditions, Py_ssize_t *index) except -1:
         """Check a transaction's balance conditions. On a failure, `index` is set to the condition that failed."""
@@ -373,159 +424,3 @@ cdef class Engine(Tables):
             if condition.has_bound[1] and most > condition.bounds[1]:
                 return CONDITION_NOT_MET
         return CREATED
-
-    cdef inline Span _caller_span(self) noexcept:
-        return Span(PyBytes_AS_STRING(self._caller), Py_SIZE(self._caller))
-
-    # Single transfers. The checks run in the order of CreateTransferResult.
-
-    cdef inline bint _is_supported(self, Event *event) noexcept:
-        """Return whether compiled code can handle this transfer for the current command version and caller.
-
-        Version 1 has other rules for targets, and for overflows, which Python handles anyway.
-        """
-        if self._version < 5 and (event.flags & CARD_FLAGS or event.value_date):
-            return False
-        if event.target_id.size:
-            return event.is_usual and self._version > 1 and not self._is_limited
-        return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
-
-    cdef inline int _create(self, Event *event, int64 time, Span transaction_id) except -1:
-        """Apply a transfer or leg and return CREATED, or return the refusal, or ASK if Python must decide."""
-        cdef Row row, target
-        cdef int result
-        if not self._is_supported(event):
-            return ASK
-        if self._find(event.fingerprint, self._command.span(event.id), &row):
-            return EXISTS if self._repeats(event, &row) else ASK
-        if self._failed_ids or self._prefetched:
-            id_ = self._command.text(event.id)
-            if self._prefetched and id_ in self._prefetched:
-                return ASK
-            if id_ in self._failed_ids:
-                return ID_ALREADY_FAILED
-        if (event.flags & CARD_FLAGS or event.value_date) and not self._may_use_cards(event.value_date, time):
-            return ASK
-        row.value_date, row.hold_total, row.expires_at = event.value_date, 0, 0
-        row.id, row.reference = self._command.span(event.id), self._command.span(event.reference)
-        row.debit, row.credit, row.amount, row.timestamp = event.debit, event.credit, event.amount, time
-        row.code, row.flags, row.timeout_s = event.code, event.flags, event.timeout_s
-        row.caller, row.transaction_id = self._caller_span(), transaction_id
-        row.metadata = self._command.span(event.metadata)
-        if not event.target_id.size:
-            result = self._check_transfer(event, &row)
-        elif self._prefetched_newest and self._command.text(event.target_id) in self._prefetched_newest:
-            return ASK
-        elif self._find_target(event.target_fingerprint, self._command.span(event.target_id), &target):
-            result = self._check_targeted(event, &row, &target)
-        elif self._prefetched and self._command.text(event.target_id) in self._prefetched:
-            return ASK
-        else:
-            return REVERSED_TRANSFER_NOT_FOUND if event.flags & REVERSAL else PENDING_TRANSFER_NOT_FOUND
-        if result == CREATED:
-            self._enter(&row, &target if event.target_id.size else NULL, event.fingerprint)
-            if row.flags & ADJUST or (row.flags & KEEP_REST and row.amount < row.target_amount):
-                self._continue_hold(&row, event.target_fingerprint)
-        return result
-
-    cdef bint _may_use_cards(self, int day, int64 time) except -1:
-        """Record that card features are in use, and return whether the value date `day` is absent or allowed."""
-        if not self._uses_cards:
-            self._tables.use_cards()
-            self._offset_minutes, self._closed = self._tables.calendar
-            self._uses_cards = True
-        return not day or self._closed < day <= self._day_of(time)
-
-    cdef inline int64 _day_of(self, int64 time) noexcept:
-        """Return the day number of `time`. `_may_use_cards` must already have read the calendar."""
-        return (time // NANOSECONDS // 60 + self._offset_minutes) // (24 * 60)
-
-    cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
-        """Return whether the transfer's currency is empty or equals that of the account."""
-        return not event.currency.size or _is_same(self._currencies.span(account), self._command.span(event.currency))
-
-    cdef bint _repeats(self, Event *event, Row *found) except -1:
-        """Return True if the transfer is certainly a retry of the stored row `found`."""
-        cdef Span reference = self._command.span(event.reference), target_id = self._command.span(event.target_id)
-        cdef Row target
-        if event.flags | (VOID if event.flags & ADJUST else 0) != found.flags or event.timeout_s != found.timeout_s:
-            return False
-        if not _is_same(target_id, _hold_id(found.target_id)) or 0 != event.value_date != found.value_date:
-            return False
-        if found.transaction_id.size or not (_names(event.debit, found.debit) and _names(event.credit, found.credit)):
-            return False
-        if event.flags & BALANCING:
-            if found.amount > event.amount:
-                return False
-        elif event.flags & ADJUST:
-            if NO_AMOUNT != event.amount != found.hold_total:
-                return False
-        elif found.amount != (found.target_amount if event.amount == NO_AMOUNT else event.amount):
-            return False
-        if not self._has_currency(event, found.debit):
-            return False
-        if event.metadata.size and not _is_same(self._command.span(event.metadata), found.metadata):
-            return False
-        if _is_same(reference, found.reference) and event.code == found.code:
-            return True
-        if not target_id.size or not self._find_target(event.target_fingerprint, target_id, &target):
-            return False
-        return (
-            _is_same(reference if reference.size else target.reference, found.reference)
-            and (event.code or target.code) == found.code
-        )
-
-    cdef inline int _check_transfer(self, Event *event, Row *row) except -1:
-        if row.debit == UNKNOWN or row.credit == UNKNOWN:
-            return DEBIT_ACCOUNT_NOT_FOUND if row.debit == UNKNOWN else CREDIT_ACCOUNT_NOT_FOUND
-        if not self._has_one_currency and self._currencies.number(row.debit) != self._currencies.number(row.credit):
-            return ASK
-        if not self._has_currency(event, row.debit):
-            return ASK
-        if row.flags & BALANCING:
-            _balance(&self._of, row)
-        return _check_open(&self._of, row) or _check_limits(&self._of, row, row.amount)
-
-    cdef int _check_targeted(self, Event *event, Row *row, Row *target) except -1:
-        """Check a post, void, adjustment or reversal, and fill in the row's fields that it inherits."""
-        if target.flags == NOTE or not self._has_currency(event, target.debit):
-            return ASK
-        if target.flags & MAKER_ONLY and not _is_same(target.caller, row.caller):
-            return ASK
-        if not row.metadata.size:
-            row.metadata = target.metadata
-        if row.amount == NO_AMOUNT:
-            row.amount = target.amount
-        if not row.reference.size:
-            row.reference = target.reference
-        row.code = row.code or target.code
-        if not row.flags & REVERSAL:
-            return self._check_settlement(event, row, target)
-        row.debit, row.credit = target.credit, target.debit
-        # Only Python tracks net refunds, which differ from the plain sums once a reversal has been reversed.
-        if target.flags & (PENDING | VOID | REVERSAL) or self._reversed.reversed_refunds.get(target.row):
-            return ASK
-        if row.value_date and row.value_date < (target.value_date or self._day_of(target.timestamp)):
-            return ASK
-        if row.amount and row.amount > target.amount - <int64>self._reversed.of(target.row):
-            return EXCEEDS_REVERSIBLE_AMOUNT
-        return _check_open(&self._of, row) or _check_limits(&self._of, row, row.amount)
-
-    cdef inline int _check_settlement(self, Event *event, Row *row, Row *target) except -1:
-        row.debit, row.credit = target.debit, target.credit
-        if not target.flags & PENDING or row.code != target.code:
-            return ASK
-        if not (_names(event.debit, target.debit) and _names(event.credit, target.credit)):
-            return ASK
-        if row.amount > target.amount and not row.flags & (FORCED | ADJUST):
-            return ASK if row.flags & KEEP_REST else EXCEEDS_PENDING_TRANSFER_AMOUNT
-        if row.flags & VOID and row.amount < target.amount:
-            return ASK
-        cdef uint8_t status = self._deadlines.status(target.link)[0]
-        if status == POSTED or status == VOIDED:
-            return PENDING_TRANSFER_ALREADY_POSTED if status == POSTED else PENDING_TRANSFER_ALREADY_VOIDED
-        if status == EXPIRED or 0 < _expiry_of(target) <= row.timestamp:
-            return PENDING_TRANSFER_EXPIRED
-        if row.flags & ADJUST:
-            return _check_adjustment(&self._of, row, target, event.amount)
-        return _check_post(&self._of, row, target) if row.flags & POST else CREATED

@@ -69,6 +69,9 @@ _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0
 # id, and only that account's owner may use the transfer id. The owner may also use it for a zero transfer between the
 # internal accounts in which `raftpay pay` records its files.
 _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
+# Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled screening
+# leaves all such ids to this module.
+RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
 _REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
 _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
@@ -176,6 +179,8 @@ def scope_violation(
     if uses is None:
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
+        if request.doubtful is not None:
+            return ""
         request = _batch_of(request.encoded)
     foreign = next((name for name in dict.fromkeys(uses(request)) if not is_in_prefix(name, prefix)), None)
     if foreign is not None:

@@ -3,6 +3,7 @@
 A limited caller is restricted to the accounts of one prefix. account_scope.py has the rules that need no ledger state,
 and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
 transfer (ledger/rules/permissions.py). This module checks the same beforehand, only to give a clearer error message.
+Compiled code screens a request first (`screened`), and these checks run only on what it could not pass.
 
 Holds from before version 4 do not record who placed them. So until every member has version 4, the leader puts an
 *ownership mark* in front of the request for each hold. A mark is a transfer that always fails, so that the ledger keeps
@@ -36,9 +37,15 @@ from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.protocol import Role
 from raftpay.replica.losses import losses_of
 from raftpay.replica.replica import Replica
-from raftpay.server.account_scope import TransferVisibility, reversed_on_conditions, scope_refusal, transfers_in
+from raftpay.server.account_scope import (
+    RESERVED_WORDS,
+    TransferVisibility,
+    reversed_on_conditions,
+    scope_refusal,
+    transfers_in,
+)
 from raftpay.server.callers import may_backdate, may_force, with_current_rights
-from raftpay.server.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, CallProxy
+from raftpay.server.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, CallerConnection, CallProxy
 from raftpay.server.group_commit import TOO_EARLY, GroupCommit
 from raftpay.server.quotas import Quotas
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
@@ -139,6 +146,69 @@ _IMPORTED: Final = int(TransferFlag.IMPORTED)
 _HEAD_BYTES: Final = 2
 
 
+def screened(ledger: Ledger, request: CheckedRequest, name: str) -> CheckedRequest:
+    """Return a limited caller's request with `doubtful` set, if compiled code finds it within that caller's scope."""
+    if not request.is_transfers or ledger.version_min < CALLERS_VERSION:
+        return request
+    return replace(request, doubtful=ledger.screen(request.encoded, name, RESERVED_WORDS))
+
+
+def write_violation(
+    ledger: Ledger, request: CheckedRequest, name: str, prefix: str
+) -> Slices[tuple[str, TransferVisibility]]:
+    """Return why the ledger's state forbids a limited caller these transfers or transactions, or "" if it does not.
+
+    What the check has learnt about the transfers is returned too. It can read the disk.
+    """
+    pause = [None] if request.size_bytes > 64 * KIB and request.doubtful != [] else []
+    events = [] if request.doubtful == [] else transfers_in(request)
+    if request.doubtful:
+        events = [events[place] for place in request.doubtful]
+    yield from pause
+    ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
+    found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
+    yield from pause
+    visibility = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
+    credited = visibility.credited_in_trial()
+    yield from pause
+    if request.doubtful is None:
+        credited += yield from _refunded_in_trial(ledger, request, prefix)
+        yield from pause
+    accounts = (ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
+    complaint = visibility.complaint_about_credits(accounts)
+    return complaint or (yield from _target_violation(ledger, name, visibility.targets(), prefix)), visibility
+
+
+def _refunded_in_trial(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
+    """Return other callers' accounts that the request's conditional reversals would credit."""
+
+    def payers(record: TransactionRecord) -> list[str]:
+        return [leg.debit_account for leg in record.legs if not leg.flags & (_PENDING | _VOID)]
+
+    credited: list[str] = []
+    for ids in reversed_on_conditions(request):
+        made, undone = yield from ledger.queries.map_transactions(ids, prefix, payers)
+        credited += undone if undone and made is None else ()
+    return [name for name in credited if not is_in_prefix(name, prefix)]
+
+
+def _target_violation(
+    ledger: Ledger, name: str, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
+) -> Slices[str]:
+    access = ledger.access
+    foreign = next((target for event, target in targets if not may_target(access, name, event.flags, target)), None)
+    if foreign is not None and not foreign.flags & _PENDING:
+        return f"{foreign.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
+    if foreign is not None and foreign.flags & TransferFlag.MAKER_ONLY:
+        return f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
+    if foreign is not None and "capture" in access[name].withheld and not is_in_prefix(foreign.debit_account, prefix):
+        return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
+    hold_id = "" if foreign is None else foreign.id
+    if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
+        hold_id = yield from foreign_hold(ledger, old, prefix, access[name].token)
+    return hold_id and f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
+
+
 class LimitedWrites:
     """Implements the operations create_accounts, create_transfers and create_transactions."""
 
@@ -150,6 +220,8 @@ class LimitedWrites:
         self._size_bytes_max = config.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
         self._claims = HoldClaims(replica.ledger)
         self._quotas = Quotas(config.limits, replica, group_commit, reads)
+        # For each connection, how many of its writes wait among its queries. Its later writes must not overtake them.
+        self._waiting: Counter[CallerConnection] = Counter()
 
     @property
     def _knows_callers(self) -> bool:
@@ -163,9 +235,8 @@ class LimitedWrites:
 
         if request.is_dated and self._refuses_dates(call):
             return
-        if with_current_rights(call.caller, self._ledger.access).accounts:
-            # A limited caller's transfers are checked in the query queue. Use that queue too, to keep their order.
-            self._reads.submit_local(call, in_turn())
+        if call.connection in self._waiting:
+            self._run_in_turn(call, in_turn())
         else:
             self._quotas.submit(call, request)
 
@@ -241,9 +312,12 @@ class LimitedWrites:
             self._quotas.submit(call, request)
 
     def _take_limited(self, call: Call, request: CheckedRequest, prefix: str) -> None:
+        if request.doubtful == [] and self._raft.is_ready and call.connection not in self._waiting:
+            self._quotas.submit(call, request)
+            return
         if self._knows_callers:
             is_heavy = request.event_count > LIGHT_ROWS_MAX
-            self._reads.submit_local(call, self._check(call, request, prefix), is_heavy=is_heavy)
+            self._run_in_turn(call, self._check(call, request, prefix), is_heavy=is_heavy)
             return
         events = transfers_in(request)
         is_new = any(event.target_id and not is_in_prefix(event.debit_account, prefix) for event in events)
@@ -252,29 +326,28 @@ class LimitedWrites:
                 call, "a limited token's reversal, or its post or void that names no debit account of its own,"
             )
         elif write := self._claim(call, events, _holds(events, (prefix,)), prefix):
-            self._reads.submit_local(write, self._check(write, request, prefix))
+            self._run_in_turn(write, self._check(write, request, prefix))
+
+    def _run_in_turn(self, call: Call, steps: Slices[None], *, is_heavy: bool = False) -> None:
+        """Run `steps` among the connection's queries. Until they end, its later writes must take the same way."""
+
+        def counted() -> Slices[None]:
+            try:
+                yield from steps
+            finally:
+                self._waiting[call.connection] -= 1
+                if not self._waiting[call.connection]:
+                    del self._waiting[call.connection]
+
+        self._reads.submit_local(call, counted(), is_heavy=is_heavy)
+        if call.is_open:
+            self._waiting[call.connection] += 1
 
     def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
-        """Submit the write if the caller, limited to the accounts of `prefix`, may make it. Otherwise refuse it.
-
-        The check can read the disk.
-        """
-        term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
-        pause = [None] if request.size_bytes > 64 * KIB else []
-        events = transfers_in(request)
-        yield from pause
-        ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
-        found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
-        yield from pause
-        visibility = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
-        credited = visibility.credited_in_trial()
-        yield from pause
-        credited += yield from self._refunded_in_trial(request, prefix)
-        yield from pause
-        complaint = visibility.complaint_about_credits(
-            ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited)
-        )
-        if complaint := complaint or (yield from self._target_violation(call, visibility.targets(), prefix)):
+        """Submit the write if the caller, limited to the accounts of `prefix`, may make it. Otherwise refuse it."""
+        term, was_ready = self._raft.term, self._raft.is_ready
+        complaint, visibility = yield from write_violation(self._ledger, request, call.caller.name, prefix)
+        if complaint:
             call.refuse(FORBIDDEN, scope_refusal(call.caller.name, prefix, complaint))
         elif not was_ready or self._raft.term != term:
             call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
@@ -283,40 +356,6 @@ class LimitedWrites:
             self._submit(call, request)
         else:
             self._quotas.submit(call, request)
-
-    def _refunded_in_trial(self, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
-        """Return other callers' accounts that the request's conditional reversals would credit."""
-
-        def payers(record: TransactionRecord) -> list[str]:
-            return [leg.debit_account for leg in record.legs if not leg.flags & (_PENDING | _VOID)]
-
-        credited: list[str] = []
-        for ids in reversed_on_conditions(request):
-            made, undone = yield from self._ledger.queries.map_transactions(ids, prefix, payers)
-            credited += undone if undone and made is None else ()
-        return [name for name in credited if not is_in_prefix(name, prefix)]
-
-    def _target_violation(
-        self, call: Call, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
-    ) -> Slices[str]:
-        name, access = call.caller.name, self._ledger.access
-        foreign = next((target for event, target in targets if not may_target(access, name, event.flags, target)), None)
-        if foreign is not None and not foreign.flags & _PENDING:
-            return f"{foreign.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
-        if foreign is not None and foreign.flags & TransferFlag.MAKER_ONLY:
-            return (
-                f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
-            )
-        if (
-            foreign is not None
-            and "capture" in access[name].withheld
-            and not is_in_prefix(foreign.debit_account, prefix)
-        ):
-            return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
-        hold_id = "" if foreign is None else foreign.id
-        if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
-            hold_id = yield from foreign_hold(self._ledger, old, prefix, access[name].token)
-        return hold_id and f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
 
     # ---- before command version 4 -----------------------------------------------------------------------------------
 

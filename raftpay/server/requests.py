@@ -228,6 +228,9 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_dated: bool = False
     # True if the client is resending payments that a restore lost. A refusal then leaves their ids unused.
     is_repeat: bool = False
+    # If compiled code has found a limited caller's request within its scope, these are the indexes of the transfers or
+    # legs that must still be checked against the ledger's state. With None, all checks remain to be made.
+    doubtful: list[int] | None = None
 
     @property
     def weight(self) -> int:

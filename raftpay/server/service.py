@@ -52,7 +52,7 @@ from raftpay.server.ledger_queries import NAMED_ACCOUNT as _NAMED
 from raftpay.server.ledger_queries import NO_ACCOUNT as _NONE
 from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.lifecycle import Lifecycle
-from raftpay.server.limited_writes import LimitedWrites
+from raftpay.server.limited_writes import LimitedWrites, screened
 from raftpay.server.protection import HostPort, Protection
 from raftpay.server.query_replies import strip_lineage, with_lineage
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
@@ -138,6 +138,8 @@ class Service:
             if call.size_bytes > REQUEST_BYTES_MAX:
                 self._raft.keep_alive(expects_work=True)
             request = read()
+            if caller.accounts and isinstance(request, requests.CheckedRequest):
+                request = screened(self._ledger, request, caller.name)
             if caller.accounts and (complaint := scope_violation(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, scope_refusal(caller.name, caller.accounts, complaint))
                 return

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
+from raftpay import native
 from raftpay.config import MIB
 from raftpay.errors import TooLargeError
 from raftpay.ledger import (
@@ -68,19 +69,20 @@ class ReceiptCall(CallProxy):
         self.is_open = False
         time, results, receipts = reply
         prefix = prefix_of(self.caller.name, self._ledger.access)
-        if prefix or not all(receipts):
+        if not all(receipts) or (prefix and not native.IS_COMPILED):
             applied = _AppliedCall(self._call)
             steps = self._complete(applied, (time, results), receipts, prefix)
             self._reads.submit_local(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX)
         else:
-            self._call.answer((time, results, _joined(receipts)))
+            shown = native.applying.visible_receipts(receipts, prefix) if prefix else receipts
+            self._call.answer((time, results, _joined(shown)))
 
     def _complete(self, call: Call, head: tuple[int, bytes], receipts: Sequence[bytes], prefix: str) -> Slices[None]:
         ids = transaction_ids(self._request)
         retried = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
         found = dict(zip(retried, (yield from find_receipts(self._ledger, retried, prefix)), strict=True))
         shown = [
-            _encode(_visible_part(_decode(receipt), prefix) if receipt else found[id_])
+            visible_part(receipt, prefix) if receipt else _encode(found[id_])
             for id_, receipt in zip(ids, receipts, strict=True)
         ]
         call.answer((*head, _joined(shown)))
@@ -118,8 +120,11 @@ def _receipt_of(record: TransactionRecord) -> Receipt:
     )
 
 
-def _visible_part(receipt: Receipt, prefix: str) -> Receipt:
-    return replace(receipt, balances=tuple(one for one in receipt.balances if is_in_prefix(one.account_id, prefix)))
+def visible_part(encoded: bytes, prefix: str) -> bytes:
+    """Return an encoded receipt without the balances of the accounts outside `prefix`."""
+    receipt = _decode(encoded)
+    shown = tuple(one for one in receipt.balances if is_in_prefix(one.account_id, prefix))
+    return _encode(replace(receipt, balances=shown))
 
 
 def _joined(receipts: Sequence[bytes]) -> Raw:
