@@ -1,7 +1,8 @@
 """Where a node's processor time goes: checks, applies and seals bulk transfers in this process, without a cluster.
 
 `python -m bench.applying` prints microseconds per transfer; RAFTPAY_PURE=1 measures the Python ledger.
-`--accounts` and `--transfers` show whether a large ledger and a long history cost more.
+`--accounts` and `--transfers` show whether a large ledger and a long history cost more, and `--shape`
+what other kinds of payment cost.
 """
 
 import argparse
@@ -16,11 +17,12 @@ from pathlib import Path
 import msgspec
 
 from bench.cluster import ACCOUNTS
+from bench.shapes import SHAPES, headline
 from raftpay import native
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
-from raftpay.lab.bench.accounts import CURRENCY, account_id
-from raftpay.lab.bench.loads import TransferSource
+from raftpay.lab.bench import shapes
+from raftpay.lab.bench.accounts import CURRENCY, SHAPE_ACCOUNTS, account_id
 from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.replica.state_machine import LedgerStateMachine
@@ -50,11 +52,14 @@ class Meter:
 class LedgerWorkload:
     """A ledger with its archive, and transfers for it."""
 
-    def __init__(self, folder: Path, accounts: int) -> None:
+    def __init__(self, folder: Path, accounts: int, shape: str) -> None:
         self._archive = Archive.open(RealDisk(folder), "bench")
         self._ledger = Ledger(SealedFiles(self._archive))
         self._machine = LedgerStateMachine(self._ledger, self._archive)
-        self._made, self._index = TransferSource(accounts), 1
+        self._index, self._batches = 1, headline(BATCH_EVENTS_MAX, accounts)
+        if shape != "headline":
+            self._batches = shapes.batches(SHAPES.get(shape, {}), BATCH_EVENTS_MAX, shapes.OrderSource(accounts))
+        self._machine.apply(1, build_command(1, [check_create_accounts(msgspec.msgpack.encode(SHAPE_ACCOUNTS))]))
         for first in range(0, accounts, BATCH_EVENTS_MAX):
             numbers = range(first, min(first + BATCH_EVENTS_MAX, accounts))
             events = msgspec.msgpack.encode([Account(account_id(number), CURRENCY) for number in numbers])
@@ -66,7 +71,7 @@ class LedgerWorkload:
     def pay(self, meter: Meter) -> None:
         """One batch."""
         self._index += 1
-        events = msgspec.msgpack.encode(self._made.take(BATCH_EVENTS_MAX))
+        events = msgspec.msgpack.encode(next(self._batches).transfers)
         with meter.of("check"):
             payload = build_command(self._index * SECOND, [check_create_transfers(events)])
         with meter.of("read"):
@@ -84,6 +89,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.applying", description=__doc__)
     parser.add_argument("--accounts", type=int, default=ACCOUNTS, help=f"between how many ({ACCOUNTS:,})")
     parser.add_argument("--transfers", type=int, default=MILLION, help=f"how many ({MILLION:,})")
+    parser.add_argument("--shape", choices=("headline", "ordinary", *SHAPES), default="headline", help="(headline)")
     arguments = parser.parse_args()
     # As in a node.
     gc.disable()
@@ -92,7 +98,7 @@ def main() -> None:
     batches = step // BATCH_EVENTS_MAX
     print(f"µs per transfer, ledger {'compiled' if native.IS_COMPILED else 'in Python'}")
     with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=".") as folder:
-        workload = LedgerWorkload(Path(folder), arguments.accounts)
+        workload = LedgerWorkload(Path(folder), arguments.accounts, arguments.shape)
         for done in range(0, arguments.transfers, step):
             meter = Meter()
             for _ in range(batches):

@@ -189,8 +189,8 @@ class Load:
         return (self.nodes_s + self.client_s) / self.sent
 
 
-def headline(size: int) -> Iterator[ShapedBatch]:
-    made = TransferSource(ACCOUNTS)
+def headline(size: int, accounts: int = ACCOUNTS) -> Iterator[ShapedBatch]:
+    made = TransferSource(accounts)
     while True:
         yield ShapedBatch(made.take(size), bytes(size))
 

@@ -49,10 +49,7 @@ def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "Tr
 
 
 def try_read_request(encoded: bytes | msgspec.Raw) -> "TransferCommand | None":
-    """Parse an encoded CreateTransfers or CreateTransactions as a command of its own, or return None if only Python can.
-
-    This needs the compiled code.
-    """
+    """Parse one encoded request in compiled code, as a command of its own. Return None if only Python can."""
     return _try_read(b"\0\x92\0\x91" + encoded)
 
 

@@ -29,10 +29,13 @@ from raftpay.history.index.runs import segment_run, write_run
 from raftpay.history.parquet.codec import parquet_file
 from raftpay.ledger import (
     AMOUNT_MAX,
+    Access,
     Account,
     AccountFlag,
     AccountQuery,
+    AuditEvent,
     Command,
+    Condition,
     CreateAccounts,
     CreateTransactions,
     CreateTransferResult,
@@ -94,6 +97,10 @@ ODD_ACCOUNTS = {
     ),
 }
 
+# The role and the prefix of each limited caller. A quarter or more of the accounts begin with "p1".
+TOKENS = {"all": ("payer", "p"), "one": ("payer", "p1"), "twin": ("payer", "p1"), "meek": ("payer -capture", "p1")}
+SENDERS = ("ann", "ann", "ann", "bob", *TOKENS)
+
 Sent = TypeVar("Sent")
 
 
@@ -101,7 +108,8 @@ class Run:
     """One ledger and its commands, both from the seed.
 
     counts: of transfers "sent", of those answered by "compiled" code alone, of each result, of each flag created,
-    and of accounts "opened" by compiled code.
+    and of accounts "opened" by compiled code. "limited", "reversals" and "sealed" count the events in commands of only
+    that kind, and "compiled limited" and so on those of them that compiled code answered.
     """
 
     def __init__(self, seed: int) -> None:
@@ -120,6 +128,8 @@ class Run:
         self.chains: list[list[Transfer]] = []
         self.holds: list[Transfer] = []
         self.payments: list[Transfer] = []
+        # The transactions that took effect.
+        self.made: list[Transaction] = []
 
     def play(self) -> Iterator[str]:
         """What both ledgers must agree on after each command."""
@@ -127,7 +137,10 @@ class Run:
             Account(id_, ("EUR", "USD")[number % 2], flags=(0, 0, 0, 0, LIMITED, CAPPED)[number % 6])
             for number, id_ in enumerate(self.accounts)
         ]
-        yield self.apply(Command(1, [CreateAccounts(opened)]))
+        tokens = [
+            AuditEvent("ann", "add access", Access(name, role, b"t", own)) for name, (role, own) in TOKENS.items()
+        ]
+        yield self.apply(Command(1, [CreateAccounts(opened), *tokens]))
         yield self.apply(self.maker.first_command())
         for number in range(COMMANDS):
             self.maker.time, self.maker.next_expiry = self.ledger.time, self.ledger.next_expiry
@@ -135,6 +148,8 @@ class Run:
             is_everyday = self.dice.randrange(3)
             yield self.apply(self.everyday() if is_everyday else self.maker.command(self.dice))
             yield self.seal()
+            if number % 2:
+                yield self.apply_only(self.dice.choice(("limited", "reversals", "sealed")))
             if number % 30 == 29:
                 yield self.look()
 
@@ -146,10 +161,57 @@ class Run:
             events, size = list[Transfer](), self.dice.randrange(1, self.batch)
             while len(events) < size:
                 events += self.chain()
-            by = self.dice.choice(("ann", "ann", "bob"))
+            by = self.dice.choice(SENDERS)
             is_whole = not self.dice.randrange(4)
             requests.append(CreateTransactions(self.wholes(events), by) if is_whole else CreateTransfers(events, by))
         return Command(self.ledger.time + self.dice.randrange(1, 10**10), list(requests))
+
+    def apply_only(self, kind: str) -> str:
+        """Apply a command whose events are all of one kind, and count how many of them take the compiled path."""
+        requests = getattr(self, f"{kind}_requests")()
+        before = self.counts["compiled"]
+        shown = self.apply(Command(self.ledger.time + 1, requests))
+        events = [event for request in requests for event in request.events]
+        self.counts[kind] += sum(len(event.legs) or 1 if isinstance(event, Transaction) else 1 for event in events)
+        self.counts[f"compiled {kind}"] += self.counts["compiled"] - before
+        return shown
+
+    def limited_requests(self) -> list[CreateTransfers]:
+        """Callers with a prefix take turns, so that they meet each other's holds and payments."""
+        return [CreateTransfers(self.chain(), self.dice.choice(tuple(TOKENS))) for _ in range(min(self.batch, 200))]
+
+    def reversals_requests(self) -> list[CreateTransactions]:
+        count = 8 if self.made else 0
+        return [
+            CreateTransactions([self.reversal(self.earlier(self.made))], self.dice.choice(SENDERS))
+            for _ in range(count)
+        ]
+
+    def sealed_requests(self) -> list[CreateTransfers | CreateTransactions]:
+        """Retries and refunds of what has left memory."""
+        if not self.sealed:
+            return []
+        dice, stored, in_memory = self.dice, self.sealed.by_id, self.ledger._tables.transfers.rows
+        payments, wholes = (
+            [one for one in dice.sample(sent, min(len(sent), 20)) if one.id in stored and one.id not in in_memory]
+            for sent in (self.payments, self.made)
+        )
+        refunds = [
+            Transfer.refund(f"refund-{self.ledger.time}-{place}", one.id, dice.choice((None, 1)))
+            for place, one in enumerate(payments)
+        ]
+        return [
+            CreateTransfers(payments + refunds + refunds[:3], dice.choice(SENDERS)),
+            CreateTransactions(wholes[:5], dice.choice(SENDERS)),
+        ]
+
+    def reversal(self, target: Transaction) -> Transaction:
+        dice = self.dice
+        self.ids += 1
+        id_ = f"undo-{self.ids}".ljust(dice.choice((0, 0, 0, 0, 0, 0, 62, 63)), '"')
+        bound = dice.choice((-(2**63), -1, 0, 2**63 - 1))
+        conditions = [Condition(dice.choice(self.accounts), bound)] * (not dice.randrange(4))
+        return Transaction(id_, [], conditions, dice.choice((None, None, ESCAPED)), target.id)
 
     def openings(self) -> CreateAccounts:
         """New accounts, some of them linked or imported, with a few odd ones among them."""
@@ -189,7 +251,9 @@ class Run:
             self.ids += 1
             conditions = [self.maker.condition(dice) for _ in range(dice.choice((0, 0, 0, 0, 0, 1, 2)))]
             made.append(Transaction(f"whole-{self.ids}", legs, conditions, dice.choice((None, *METADATA[:2], ESCAPED))))
-            if dice.random() < 0.08:
+            if dice.random() < 0.05:
+                made.append(self.reversal(self.earlier(made)))
+            elif dice.random() < 0.08:
                 made[-1] = (
                     self.maker.changed_whole(dice, self.earlier(made)) if dice.randrange(2) else self.earlier(made)
                 )
@@ -296,7 +360,9 @@ class Run:
                 self.count(answer.results, created)
             elif isinstance(request, CreateTransactions):
                 made = [event for event, result in zip(request.events, answer.results, strict=False) if not result]
-                self.counts.update(sent=sum(len(event.legs) for event in request.events), transactions=len(made))
+                self.counts.update(sent=sum(len(event.legs) or 1 for event in request.events), transactions=len(made))
+                self.counts["reversed"] += sum(bool(event.reverses) for event in made)
+                self.made += made
         shown = (answers, ledger.next_expiry, ledger.pending_count, ledger.transfer_count, ledger.trial_balance())
         return f"{len(answers)} {sha256(repr(shown).encode()).hexdigest()} {ledger.state_digest()}"
 

@@ -2,7 +2,7 @@
 
 from array import array
 from datetime import date
-from itertools import groupby
+from itertools import groupby, product
 from random import Random
 
 import msgspec
@@ -58,6 +58,8 @@ COMMON = (
     "LINKED_EVENT_FAILED",
     "EXISTS",
     "transactions",
+    "reversed",
+    "TARGET_NOT_PERMITTED",
     "opened",
 )
 
@@ -73,6 +75,8 @@ def test_compiled_and_python_ledgers_agree_on_random_commands() -> None:
     assert counts["compiled"] >= COMPILED_SHARE_MIN * counts["sent"] > 10_000
     assert [flag.name for flag in TransferFlag if not counts[flag.name]] == []
     assert min(counts[name] for name in COMMON) > 100
+    for kind, share in (("limited", 0.7), ("reversals", 0.2), ("sealed", 0.5)):
+        assert counts[f"compiled {kind}"] > share * counts[kind] > 50
 
 
 @pytest.mark.long
@@ -174,8 +178,13 @@ def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_
     assert scan_transactions(whole)[0] == 3
 
     bounded = msgspec.msgpack.encode([Transaction("v", legs[:1], [Condition("a", -300, None, True)])])
+    undoing = msgspec.msgpack.encode([Transaction("w", reverses="t")])
+    assert [scan_transactions(one)[0] for one in (bounded, undoing)] == [1, 256]
     damaged = (
-        one[:at] + bytes([b]) + one[at + 1 :] for one in (whole, bounded) for at in range(len(one)) for b in range(256)
+        one[:at] + bytes([b]) + one[at + 1 :]
+        for one in (whole, bounded, undoing)
+        for at in range(len(one))
+        for b in range(256)
     )
 
     for events in damaged:
@@ -187,7 +196,7 @@ def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_
             with pytest.raises(ValueError):  # noqa: PT011  (any of msgspec's)
                 read_command(payload)
         else:
-            assert count in (0, sum(len(event.legs) for event in decoded))
+            assert count in (0, sum(event.weight for event in decoded))
 
 
 def test_the_heaps_of_deadlines_agree() -> None:
@@ -246,6 +255,15 @@ def test_each_byte_of_an_id_is_checked_whatever_its_length() -> None:
             taken = [byte for byte in range(256) if scan_transfers(whole[:at] + bytes([byte]) + whole[at + 1 :])[0]]
 
             assert taken == [*range(0x21, 0x7F)]
+
+
+def test_a_reference_is_scanned_only_if_it_is_valid_utf8() -> None:
+    edges = (0, 0x7F, 0x80, 0x8F, 0x90, 0x9F, 0xA0, 0xBF, 0xC0)
+    rests = [bytes(rest) for size in range(4) for rest in product(edges, *[(0x7F, 0x80, 0xBF, 0xC0)] * size)]
+    for text in (bytes([first]) + rest for first in range(0x80, 0x100) for rest in (b"", *rests[:200])):
+        events = b"\x91\x97\xa1t\xa1a\xa1b\1\0\0" + bytes([0xA0 | len(text)]) + text
+
+        assert scan_transfers(events)[0] == (text.decode(errors="ignore").encode() == text), text
 
 
 def test_texts_of_any_length_are_encoded_alike() -> None:
