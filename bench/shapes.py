@@ -101,7 +101,7 @@ def wait_quiet(cluster: LocalCluster) -> float:
 
 
 async def send(
-    cluster: LocalCluster, token: str | None, calls: list[list[Any]], tasks: int, untimed: int
+    cluster: LocalCluster, token: str, calls: list[list[Any]], tasks: int, untimed: int
 ) -> tuple[float, bytes]:
     """Returns the seconds that the calls after the first `untimed` took, and the result numbers of all.
 
@@ -145,7 +145,7 @@ class Load:
     rest_s: float = 0.0
     legs: int = 0
     has_conditions: bool = False
-    token: str | None = None
+    token: str = ""
     rates: list[float] = field(default_factory=list)
     timed: int = 0
     seconds: float = 0.0
