@@ -20,7 +20,7 @@ WITHOUT_MEANING = {
 }
 # The endings of a block follow from its rows.
 ELSEWHERE = {"details", "first_limits", "changed_metadata", "blocks", "open", "retained", "_endings", "endings_known"}
-ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds"}
+ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds", "on_metadata"}
 
 
 def contents(state: LedgerTables) -> dict[str, Any]:

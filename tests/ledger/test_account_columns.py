@@ -13,6 +13,7 @@ from raftpay import native
 from raftpay.ledger import (
     Account,
     AccountFlag,
+    AccountsQuery,
     Command,
     CreateAccounts,
     CreateTransfers,
@@ -127,6 +128,21 @@ def test_old_values_are_kept_only_for_accounts_that_change_and_only_while_a_view
     assert oldest() is not None
     snapshot.release()
     assert oldest() is None
+
+
+def test_a_replaced_state_is_freed_by_whoever_drops_it_and_not_by_the_garbage_collector() -> None:
+    ledger = ledger_of(100)
+    send(ledger, CreateTransfers([Transfer("t", "a1", "a2", 1)]))
+    assert len(ledger.list_accounts(AccountsQuery(reference="é7")).items) == 1
+    column = weakref.ref(ledger._tables.accounts.debits_posted)
+    gc.disable()
+    try:
+        replaced = ledger.load(ledger.snapshot().chunks())()
+        assert column() is not None
+        del replaced
+        assert column() is None
+    finally:
+        gc.enable()
 
 
 def test_a_digest_is_that_of_its_first_slice_whatever_is_applied_between_slices(monkeypatch) -> None:

@@ -243,6 +243,36 @@ COMPACTING = (
 
 
 @pytest.mark.long
+def test_segments_with_only_accounts_are_sealed_fetched_and_checked(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(COMPACTING, start=False) as cluster:
+            await cluster.start(sizes=SIZES)
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+            away = (await cluster.followers())[0]
+            await cluster.close_node(away)
+            for first in range(0, 24_000, 4000):
+                await client.create_accounts(*(f"{number:064}" for number in range(first, first + 4000)))
+            await pay(client, 0, 100)
+            await until(lambda: leader.replica.journal.first_index > 1 and sealed(cluster, 7)())
+
+            await cluster.start(away.name, sizes=SIZES)
+            back = cluster.nodes[away.name]
+            await until(lambda: back.raft.applied_index == leader.raft.applied_index)
+            await until(sealed(cluster, 7))
+
+            archive = leader.replica.archive
+            manifests = [header.manifest for header in archive.sealed.headers[:6]]
+            assert [(one.accounts.count >= 4000, one.transfers.count) for one in manifests] == [(True, 0)] * 6
+            assert not any(found.problems for found in check_archive(archive.disk, "test", archive.store))
+            assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+            assert len(await statement(await cluster.client(back))) == 100
+            assert await results_of(client, Transfer("t0", "alice", "bob", 1)) == [EXISTS]
+
+    run_scenario(scenario)
+
+
 def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster, monkeypatch) -> None:
     monkeypatch.setattr("raftpay.history.index.account_index.AccountSegmentIndex.width", 2)
 
