@@ -40,10 +40,22 @@ from raftpay.ledger.sealed_history import SegmentRows
 
 # Text columns are processed in pieces of this many strings, so that no single call holds the GIL for a millisecond.
 PIECE_ROWS: Final = 4096
+# A text column is hashed in parts of this many strings. Only the accounts of a segment from before command version 6
+# can be more, and they may be millions.
+_HASHED_ROWS: Final = 1 << 18
 
 
 def pieces_of(texts: Sequence[str]) -> Iterator[Sequence[str]]:
     return (texts[start : start + PIECE_ROWS] for start in range(0, len(texts), PIECE_ROWS))
+
+
+def part_of(texts: Sequence[str], rows: slice) -> Sequence[str]:
+    """Return the strings in `rows`, in a column of the same type. A whole column is not copied."""
+    if rows.start == 0 and rows.stop >= len(texts):
+        return texts
+    if native.IS_COMPILED and isinstance(texts, native.Texts):
+        return texts.part(rows.start, min(rows.stop, len(texts)))
+    return texts[rows]
 
 
 def utf8_of(texts: Sequence[str]) -> bytes:
@@ -166,8 +178,11 @@ class SegmentDigest:
 
     def add_texts(self, texts: Sequence[str]) -> None:
         """Hash a column of strings, including their lengths, so that two different lists never give the same bytes."""
-        self._hash.update(lengths_of(texts).data)
-        self._hash.update(utf8_of(texts))
+        parts = [slice(start, start + _HASHED_ROWS) for start in range(0, len(texts), _HASHED_ROWS)]
+        for rows in parts:
+            self._hash.update(lengths_of(part_of(texts, rows)).data)
+        for rows in parts:
+            self._hash.update(utf8_of(part_of(texts, rows)))
 
     def digest(self) -> bytes:
         return self._hash.digest()

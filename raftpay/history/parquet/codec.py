@@ -13,14 +13,14 @@ The format is at https://parquet.apache.org/docs/file-format/. Field numbers are
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raftpay import native, zstd
-from raftpay.history.columns import Ints, Numbers, TableColumns, TableSchema, ends_of, extremes_of, utf8_of
+from raftpay.history.columns import Ints, Numbers, TableColumns, TableSchema, ends_of, extremes_of, part_of, utf8_of
 from raftpay.history.parquet.thrift import (
     FALSE,
     Fields,
@@ -111,21 +111,14 @@ class _TextColumn:
 
     def __init__(self, texts: Sequence[str]) -> None:
         self._texts = texts
-        self._starts = np.append(0, ends_of(texts))
-
-    @cached_property
-    def _utf8(self) -> bytes:
-        return utf8_of(self._texts)
 
     def page(self, rows: slice) -> _Page:
-        if not self._starts[-1]:
-            return _page_of_one_text(b"", rows.stop - rows.start)
         least, greatest = extremes_of(self._texts, rows)
         if least == greatest:
             return _page_of_one_text(least, rows.stop - rows.start)
-        starts = self._starts[rows.start : rows.stop + 1]
-        utf8 = memoryview(self._utf8)[starts[0] : starts[-1]]
-        return _page_of_texts(np.diff(starts).astype("<i4"), utf8, (least, greatest))
+        part = part_of(self._texts, rows)
+        lengths = np.diff(ends_of(part), prepend=0).astype("<i4")
+        return _page_of_texts(lengths, memoryview(utf8_of(part)), (least, greatest))
 
 
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
