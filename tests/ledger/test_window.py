@@ -268,6 +268,12 @@ def test_holds_that_are_alone_in_their_blocks_are_kept_together(monkeypatch: pyt
     ]
     assert pair.dropping.pending_count == 4
 
+    pair.send(*(Transfer(f"q{number}", "a", "b", 1, flags=PENDING) for number in range(8)))
+    pair.fill("later")
+    assert list(map(len, retained.parts())) == [4, 8]
+    pair.send(*(Transfer(f"w{number}", "", "", None, flags=VOID, target_id=f"q{number}") for number in range(4)))
+    assert list(map(len, retained.parts())) == [8]
+
 
 def test_a_kept_transfer_that_ends_during_a_lookup_is_found() -> None:
     pair = Pair()
