@@ -55,7 +55,7 @@ class Holds:
 
         middle = EPOCH_NS + self._large_ledger.transfers // 2
         asked: dict[str, Callable[[], object]] = {
-            "lookup_accounts: 8,190": lambda: queries.lookup_accounts([active() for _ in range(BATCH_EVENTS_MAX)]),
+            "lookup_accounts: 8,190": lambda: queries.lookup_accounts([active() for _ in range(BATCH_EVENTS_MAX)], {}),
             "lookup_transfers: 8,190 old": lambda: queries.lookup_transfers([*map(transfer_id, self._old())]),
             "balance_at: a dormant account": lambda: queries.balance_at(dormant(), TIME_MAX - 1),
             "balance_at: years ago": lambda: queries.balance_at(active(), middle),

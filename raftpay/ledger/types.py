@@ -32,6 +32,8 @@ AUDIT_SUBJECTS_VERSION: Final = 6
 TOKEN_EXPIRY_VERSION: Final = 6
 # From this command version on, a data loss is open until closed (replica/losses.py), and requests can be repeated.
 LOSSES_VERSION: Final = 6
+# Once a ledger has applied a command of this version, its snapshots may use table files, which 0.4.0 cannot read.
+TABLE_FILES_VERSION: Final = 6
 # From this version on, the accounts that a segment of history opens can end it too.
 ACCOUNT_SEGMENTS_VERSION: Final = 6
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final, Self
 
 from raftpay.config import HistoryConfig, ScrubConfig
-from raftpay.errors import DiskFullError, EntryFailedError, StorageError
+from raftpay.errors import DamagedFileError, DiskFullError, EntryFailedError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Ledger
@@ -30,6 +30,7 @@ from raftpay.replica.history_fetcher import HistoryFetcher
 from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.replica.sealer import Sealer
 from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.replica.table_files import StoredTables
 from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepsDone, StepThread
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
@@ -37,17 +38,19 @@ from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.marker_files import check_not_diverged, mark_if_diverged
 from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.snapshots import LIST_SUFFIX, SnapshotStore, StateFile, has_summaries, is_segment_file
+from raftpay.storage.table_files import is_table_file
 
 
 class JobRunner:
     """Runs the disk reads of queries and commands (ledger/slices.py) in a thread, off the event loop.
 
     `runner` must not be shared with background work, or a read could wait until a whole segment is sealed. A wait for
-    missing history takes no thread, and is passed to `fetcher`.
+    missing history takes no thread, and is passed to `fetcher`. `on_damaged` gets the name of each file that a read
+    finds damaged.
     """
 
-    def __init__(self, runner: StepRunner, fetcher: HistoryFetcher) -> None:
-        self._runner, self._fetcher = runner, fetcher
+    def __init__(self, runner: StepRunner, fetcher: HistoryFetcher, on_damaged: Callable[[str], None]) -> None:
+        self._runner, self._fetcher, self._on_damaged = runner, fetcher, on_damaged
         self.count = 0
 
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
@@ -55,6 +58,8 @@ class JobRunner:
 
         def done(error: StorageError | None) -> None:
             job.error = error
+            if isinstance(error, DamagedFileError):
+                self._on_damaged(error.name)
             then()
 
         self.count += 1
@@ -69,6 +74,8 @@ class JobRunner:
 
 # A read that meets a damaged index scans history instead. If it must scan more segments than this, a leader hands over.
 _SCANNED_SEGMENTS_MAX: Final = 4
+# An entry that needs a damaged table file is tried again after this long, if the file could not be repaired.
+_REPAIR_RETRY_S: Final = 1.0
 
 logger = logging.getLogger("raftpay.node")
 
@@ -135,7 +142,9 @@ class Replica:
             self.snapshots = parts.snapshots(disk, cluster_id)
             self.archive = self._open_archive()
             opened.callback(self.archive.close)
-            self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes)
+            tables = StoredTables(self.snapshots.tables, self.archive.read_cache)
+            opened.callback(tables.close)
+            self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes, files=tables)
             self.machine = parts.machine(self.ledger, self.archive)
             restore_state_machine(self.journal, self.snapshots, self.machine)
             self._opened = opened.pop_all()
@@ -194,7 +203,10 @@ class Replica:
         self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time, raft.snapshots.note_shrunk)
         self.fetcher = self._parts.fetcher(self.archive, raft, self.background)
         self.fetcher.on_complete.append(self._history_completed)
-        self.jobs = JobRunner(self._parts.steps(loop), self.fetcher)
+        self.jobs = JobRunner(self._parts.steps(loop), self.fetcher, self._table_damaged)
+        raft.snapshots.is_worthwhile = self.ledger.has_accounts_to_store
+        raft.files.on_damaged.append(self._table_damaged)
+        self.sealer.on_damaged.append(self._table_damaged)
         raft.health.on_second.append(self._check_summaries)
         self.machine.join(self)
         self.machine.on_applied.append(self.sealer.look)
@@ -215,6 +227,19 @@ class Replica:
         if isinstance(job, HistoryWait):
             self.fetcher.applying_waits = job
         self.jobs.run(job, self.raft.pause_applying())
+
+    def pause_for_repair(self, name: str) -> None:
+        resume = self.raft.pause_applying()
+
+        def checked() -> None:
+            if name not in self.snapshots.tables.damaged and name in self.scrubber.table_files:
+                resume()
+                return
+            if self.raft.is_ready:
+                self.raft.cannot_serve(f"this node's {name} is damaged, and no peer has supplied a copy yet")
+            self._pause = asyncio.get_running_loop().call_later(_REPAIR_RETRY_S, resume)
+
+        self.scrubber.check_soon(name, checked)
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
         self.raft.cross_checks.divergence.record_sample(index, digest, turns)
@@ -250,6 +275,10 @@ class Replica:
         self.raft.snapshots.is_wanted = True
 
     # ---- failures
+
+    def _table_damaged(self, name: str) -> None:
+        if is_table_file(name) and name in self.scrubber.table_files:
+            self.scrubber.check_soon(name)
 
     def _index_damaged(self, segments: int) -> None:
         self.sealer.maintain_indexes()

@@ -18,7 +18,7 @@ uncommitted and is not in memory, no copy can be trusted, and the node stops.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -372,7 +372,14 @@ class Scrubber:
         self._lock = asyncio.Lock()
         # The damage that is not repaired yet, by file name.
         self._left: dict[str, PendingRepair] = {}
+        # The checks that `check_soon` has started and that have not ended, by file name.
+        self._checks: dict[str, asyncio.Task[None]] = {}
         self.report = ScrubInfo()
+
+    @property
+    def table_files(self) -> Container[str]:
+        """Return the names of the table files that can be checked, which are those of the snapshots in use."""
+        return self._parts.snapshots.table_files()
 
     @property
     def _disk(self) -> Disk:
@@ -393,6 +400,15 @@ class Scrubber:
         """Stop scrubbing at once. Progress is not saved, so the next start reads everything again."""
         if self._task is not None:
             self._task.cancel()
+        for task in self._checks.values():
+            task.cancel()
+
+    def check_soon(self, name: str, then: Callable[[], None] = lambda: None) -> None:
+        """Start `check_now` unless it is running for this file, and call `then` when it has ended."""
+        if name not in self._checks:
+            self._checks[name] = self._loop.create_task(self.check_now(name), name="check a file")
+            self._checks[name].add_done_callback(lambda _: self._checks.pop(name))
+        self._checks[name].add_done_callback(lambda task: None if task.cancelled() else then())
 
     async def check_now(self, name: str) -> None:
         """Check and repair a file at once, because a reader found it damaged. A fatal error stops the node."""
@@ -460,6 +476,8 @@ class Scrubber:
 
     def _note_intact(self, item: ScrubItem) -> None:
         """Count a damaged file as repaired if it is now intact, or has been removed as obsolete."""
+        if item.is_current():
+            self._parts.snapshots.store.tables.damaged.discard(item.name)
         if self._left.pop(item.name, None) is not None:
             self._note_repaired(item.name)
 

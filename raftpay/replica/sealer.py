@@ -9,13 +9,14 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftpay.errors import CorruptionError, DiskFullError, HistoryMissingError, StorageError
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
 from raftpay.storage.background import BackgroundWorker, Steps
 from raftpay.storage.journal_format import without_advice
+from raftpay.storage.table_files import is_table_file
 
 logger = logging.getLogger("raftpay.node")
 
@@ -50,6 +51,8 @@ class Sealer:
         self._on_dropped = on_dropped
         # Each of these is called with the number of seconds for which writes should pause, so that sealing catches up.
         self.on_behind: list[Callable[[float], None]] = []
+        # Each of these is called with the name of a damaged table file that has details of accounts to be sealed.
+        self.on_damaged: list[Callable[[str], None]] = []
         self._resume: Callable[[], None] | None = None
         # The number of unsealed segments at the last check, and the time at which the last delay of writes ends.
         self._unsealed = self._block_s = 0.0
@@ -105,6 +108,12 @@ class Sealer:
         if isinstance(error, DiskFullError):
             self._retry_at_s = self._clock() + _RETRY_S
             log_line(logger, logging.WARNING, "no disk space to seal history, will retry", error=str(error))
+            return
+        if isinstance(error, DamagedFileError) and is_table_file(error.name):
+            self._retry_at_s = self._clock() + _RETRY_S
+            log_line(logger, logging.WARNING, "sealing waits for a repair", error=without_advice(error))
+            for listener in self.on_damaged:
+                listener(error.name)
             return
         if error is not None:
             raise error

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from raftpay.errors import CorruptionError, FormatVersionError
+from raftpay.errors import CorruptionError, DamagedFileError, FormatVersionError
 from raftpay.history.archive import Archive
 from raftpay.history.chain import number_in
 from raftpay.ledger import Ledger, Results
@@ -26,7 +26,9 @@ from raftpay.ledger.types import (
 )
 from raftpay.replica.backup_mode import MODE_KEY, synchronous_term
 from raftpay.replica.epochs import Epoch, advance
+from raftpay.replica.table_files import state_file_of
 from raftpay.storage.snapshots import StateFile, has_summaries, is_segment_file
+from raftpay.storage.table_files import is_table_file
 
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
@@ -43,19 +45,17 @@ _EPOCH_MARK: Final = b"\xff\xff\xff\xff"
 
 
 class ReplicaSnapshot:
-    """A snapshot of the epoch and the ledger, with the list of sealed history files that belong to it."""
+    """A snapshot of the epoch and the ledger, with its sealed history `files`. Table files are added to those."""
 
     def __init__(self, ledger: LedgerSnapshot, epoch: Epoch, files: Sequence[StateFile] = ()) -> None:
         record = msgspec.msgpack.encode(epoch)
         head = [] if epoch == _FIRST_EPOCH else [_EPOCH_MARK + len(record).to_bytes(4, "little") + record]
-        self.files, self.release = files, ledger.release
+        self.files, self.release, self.note_stored, self._ledger = files, ledger.release, ledger.note_stored, ledger
         self.chunks: Callable[[], Iterator[bytes]] = lambda: chain(head, ledger.chunks())
 
     def write_tables(self) -> Iterator[None]:
-        return iter(())
-
-    def note_stored(self) -> None:
-        pass
+        yield from self._ledger.write_tables()
+        self.files = [*self.files, *map(state_file_of, self._ledger.table_refs)]
 
 
 def split_epoch(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
@@ -83,6 +83,9 @@ class MachineHost(Protocol):
 
     def run_disk_job(self, job: DiskJob) -> None:
         """Run `job`, which gets rows that the next entry needs, in the background. Pause applying until it is done."""
+
+    def pause_for_repair(self, name: str) -> None:
+        """Pause applying entries for a while, and repair the damaged table file that the next entry needs."""
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
         """Report a digest of one part of the ledger after entry `index`, to be compared with the other nodes'.
@@ -148,7 +151,14 @@ class LedgerStateMachine:
                 return True
             command = self._decode(index, carried_out)
             self._next = index, command, self._ledger.prepare(command)
-        step = next(self._next[2], _DONE)
+        try:
+            step = next(self._next[2], _DONE)
+        except DamagedFileError as error:
+            if self._host is None or not is_table_file(error.name):
+                raise
+            self._next = None
+            self._host.pause_for_repair(error.name)
+            return False
         if isinstance(step, DiskJob) and self._host is not None:
             self._host.run_disk_job(step)
         return step is _DONE

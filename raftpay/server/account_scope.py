@@ -251,15 +251,17 @@ class TransferVisibility:
         return [name for name in credited if not is_in_prefix(name, self._prefix)]
 
     @staticmethod
-    def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
+    def complaint_about_credits(accounts: Iterable[tuple[str, int]]) -> str:
         """Return an error message if one of these accounts must not get a reversible credit, else "".
+
+        Each account is given as its id and its flags.
 
         That applies to an account whose credits must not exceed its debits. A caller could find out its balance for
         free, by trying credits and undoing them.
         """
-        for account in accounts:
-            if account is not None and account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
-                return f"pay {account.id!r} without PENDING, and not in a chain or as the last transfer of one"
+        for account_id, flags in accounts:
+            if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+                return f"pay {account_id!r} without PENDING, and not in a chain or as the last transfer of one"
         return ""
 
     def shown(self, results: bytes) -> bytes:

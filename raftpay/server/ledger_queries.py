@@ -77,7 +77,9 @@ ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
-    Operations.lookup_accounts: LedgerQuery(_lookup(LookupReply.accounts), lambda request: request.ids, lambda _: 0),
+    Operations.lookup_accounts: LedgerQuery(
+        _lookup(LookupReply.accounts), lambda request: request.ids, lambda request: len(request.ids)
+    ),
     Operations.lookup_transfers: LedgerQuery(
         _lookup(LookupReply.transfers), NO_ACCOUNT, lambda request: len(request.ids)
     ),

@@ -174,7 +174,7 @@ def write_violation(
     if request.doubtful is None:
         credited += yield from _refunded_in_trial(ledger, request, prefix)
         yield from pause
-    accounts = (ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
+    accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
     complaint = visibility.complaint_about_credits(accounts)
     return complaint or (yield from _target_violation(ledger, name, visibility.targets(), prefix)), visibility
 

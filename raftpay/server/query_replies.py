@@ -81,12 +81,14 @@ class LookupReply:
         self._queries, self._ids, self._prefix = ledger.queries, ids, prefix
         self._size_bytes, self._size_bytes_max = 0, size_bytes_max
 
-    def accounts(self) -> list[AccountRecord | None]:
-        """Look up the accounts without yielding to the event loop, so that all balances are from the same moment."""
-        found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE])
+    def accounts(self) -> Slices[list[AccountRecord | None]]:
+        """Read the accounts' details, and then all their balances without yielding, so that those are of one moment."""
+        details = yield from self._queries.account_details(self._ids)
+        found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE], details)
         while len(found) < len(self._ids):
             self._count(len(_encode([one.metadata for one in part if one and one.metadata])))
-            found += (part := self._queries.lookup_accounts(self._ids[len(found) : len(found) + ROWS_PER_SLICE]))
+            part = self._queries.lookup_accounts(self._ids[len(found) : len(found) + ROWS_PER_SLICE], details)
+            found += part
         return found
 
     def transfers(self) -> Slices[list[TransferRecord | None]]:

@@ -206,7 +206,8 @@ class RecordReturningCall(CallProxy):
         items = list[object]()
         for id_ in ids:
             yield
-            (record,) = self._ledger.queries.lookup_accounts([id_])
+            details = yield from self._ledger.queries.account_details([id_])
+            (record,) = self._ledger.queries.lookup_accounts([id_], details)
             # Omit accounts that the caller can create but not read, such as the internal ones of `raftpay pay`.
             items.append(self._keep(record) if record and is_shown(id_, self._prefix) else None)
         return items

@@ -42,6 +42,10 @@ def table_name(kind: str, digest: bytes) -> str:
     return f"{TABLES_FOLDER}/{digest.hex()}.{kind}"
 
 
+def digest_in(name: str) -> bytes:
+    return bytes.fromhex(name.removeprefix(f"{TABLES_FOLDER}/").partition(".")[0])
+
+
 def is_table_file(name: str) -> bool:
     """Return whether a file that a snapshot names is a part of its state, as opposed to sealed history."""
     return name.startswith(f"{TABLES_FOLDER}/")
@@ -76,11 +80,30 @@ class TableReader:
 
     def block(self, number: int, pread: Callable[[int, int], bytes] | None = None) -> bytes:
         """Return a verified block. `pread` replaces the file's own method of that name."""
-        start = _ENTRY.unpack_from(self._index, (number - 1) * _ENTRY.size)[0] if number else 0
-        end, crc = _ENTRY.unpack_from(self._index, number * _ENTRY.size)
-        data = self._read(pread or self.file.pread, end - start, start) if end > start else b""
-        if crc32c(data) != crc:
-            raise self._damaged(f"byte {start}: the crc of the block is wrong")
+        start, end = self._start(number), self._start(number + 1)
+        return self._checked(number, self._read(pread or self.file.pread, end - start, start) if end > start else b"")
+
+    def blocks(self, first: int, last: int) -> Iterator[bytes]:
+        """Yield the verified blocks [first, last). Small neighbours are read together."""
+        data, offset = b"", 0
+        for number in range(first, last):
+            start, end = self._start(number), self._start(number + 1)
+            if end > offset + len(data):
+                size = max(end - start, min(_WRITE_BYTES, self._start(last) - start))
+                data, offset = self._read(self.file.pread, size, start), start
+            yield self._checked(number, data[start - offset : end - offset])
+
+    def size_of(self, number: int) -> int:
+        return self._start(number + 1) - self._start(number)
+
+    def _start(self, number: int) -> int:
+        if number > self.count:
+            raise self._damaged(f"it has {self.count} blocks, expected at least {number}")
+        return int(_ENTRY.unpack_from(self._index, (number - 1) * _ENTRY.size)[0]) if number else 0
+
+    def _checked(self, number: int, data: bytes) -> bytes:
+        if crc32c(data) != _ENTRY.unpack_from(self._index, number * _ENTRY.size)[1]:
+            raise self._damaged(f"byte {self._start(number)}: the crc of the block is wrong")
         return data
 
     def close(self) -> None:
@@ -120,10 +143,6 @@ class TableFolder:
     def names(self) -> list[str]:
         """Return the names of the complete table files. Other files in the folder belong to somebody else."""
         return list(filter(_NAME.fullmatch, (f"{TABLES_FOLDER}/{name}" for name in self.disk.list(TABLES_FOLDER))))
-
-    def has(self, name: str) -> bool:
-        """Return whether the file exists, and is not known to be damaged."""
-        return name not in self.damaged and self.disk.exists(name)
 
     def write(self, kind: str, blocks: Iterable[bytes]) -> Generator[None, None, WrittenTable]:
         """Durably write a file, which replaces any copy of itself. Only one write may be in progress.
@@ -184,7 +203,7 @@ def check_table(name: str, size_bytes: int, open_file: Callable[[str], DiskFile]
                 yield
         except CorruptionError as error:
             raise DamagedFileError(name, without_advice(error)) from error
-        if file.size() != size_bytes or table_name(name.rpartition(".")[2], digest.digest()) != name:
+        if file.size() != size_bytes or digest.digest() != digest_in(name):
             raise DamagedFileError(name, f"{name}: its bytes differ from those written")
 
 

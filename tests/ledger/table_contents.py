@@ -38,9 +38,7 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     accounts, histories, count = state.accounts, state.histories.rows, len(state.accounts)
     cells["histories.rows"] = [histories[row].tolist() for row in range(count)]
     cells["histories.checkpoints"] = plain(histories.checkpoints)
-    cells["details"] = plain(
-        [accounts.details.references_between(0, count), accounts.details.metadata_between(0, count)]
-    )
+    cells["details"] = plain([*accounts.details.between(0, count)])
     cells["sparse"] = [list(column.items(0, count)) for column in (accounts.first_limits, accounts.changed_metadata)]
     cells["accounts.rows"] = len(accounts.rows), [accounts.rows[id_] for id_ in accounts.ids]
     for name, table in tables.items():

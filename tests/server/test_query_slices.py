@@ -151,7 +151,7 @@ SLEEPER: Final = AccountQuery("sleeper", time_from=100, time_to=TIME_MAX - 1)
 REQUESTS: dict[str, Callable[[LedgerFixture], object]] = {
     "old transfers sent again": lambda fixture: fixture.apply([transfer(number) for number in OLD]),
     "old transfers reversed": lambda fixture: fixture.apply(reversals(IDS)),
-    "lookup_accounts": lambda fixture: fixture.ledger.queries.lookup_accounts(["sleeper"] * BATCH_EVENTS_MAX),
+    "lookup_accounts": lambda fixture: fixture.ledger.queries.lookup_accounts(["sleeper"] * BATCH_EVENTS_MAX, {}),
     "lookup_transfers": lambda fixture: fixture.ledger.queries.lookup_transfers(IDS),
     "balance_at": lambda fixture: fixture.ledger.queries.balance_at("sleeper", TIME_MAX - 1),
     "account_transfers": lambda fixture: fixture.ledger.queries.account_transfers(SLEEPER),

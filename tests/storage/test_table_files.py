@@ -42,7 +42,9 @@ def snapshot(store: SnapshotStore, index: int, files: list[StateFile]) -> Snapsh
 
 def all_blocks(disk: Disk, name: str, size_bytes: int, checksum: int) -> list[bytes]:
     with closing(TableFolder(disk).open(name, size_bytes, checksum)) as reader:
-        return [reader.block(number) for number in range(reader.count)]
+        found = list(reader.blocks(0, reader.count))
+        assert found == [reader.block(number) for number in range(reader.count)]
+        return found
 
 
 def test_a_file_is_named_after_its_content_and_survives_a_power_loss() -> None:
@@ -142,5 +144,4 @@ def test_another_process_can_read_a_snapshot_that_the_node_has_removed_since(tmp
 
     assert store.tables.names() == []
     assert list(reader.chunks(info)) == [b"state"]
-    assert reader.tables.has(file.name)
     run_steps(check_table(file.name, file.size_bytes, reader.disk.open))

@@ -40,6 +40,7 @@ class _NumberedSnapshot(ReplicaSnapshot):
             yield from snapshot.chunks()
 
         self.chunks, self.release, self.files = chunks, snapshot.release, snapshot.files
+        self.note_stored, self._ledger = snapshot.note_stored, snapshot._ledger
 
 
 class WatchedMachine(LedgerStateMachine):

@@ -25,6 +25,8 @@ from raftpay import native
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.slices import LongWork, Slices, as_disk_job
 from raftpay.ledger.tables.account_columns import pack_texts, unpack_numbers
+from raftpay.ledger.row import joined_texts
+from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
 
 # Without compiled code a run is shorter, because sorting it holds the GIL.
@@ -122,9 +124,14 @@ class AccountIndex:
         If many accounts are opened meanwhile, they are left out, so that a bulk import cannot hold up a search forever.
         """
         accounts, index, needed = self._accounts, self._index, len(self._accounts)
+        known: dict[int, Details] = {}
         while True:
             first, count = index.count, len(accounts)
             is_few = count - first <= NEW_ACCOUNTS_MAX
+            new = range(first, count if is_few else first)
+            if unread := [row for row in new if accounts.details.is_in_file(row) and row not in known]:
+                known.update(zip(unread, (yield from accounts.details.read(unread)), strict=True))
+                continue
             if first < count and (is_few or first < needed):
                 if not is_few:
                     del index.runs[first // RUN_ACCOUNTS :]
@@ -133,7 +140,8 @@ class AccountIndex:
                     run.built = array("Q") if is_few else None
                 index.count = count
                 if is_few:
-                    index.add(self._entries(first, count))
+                    references, metadata = zip(*(known.get(row) or accounts.details.of(row) for row in new), strict=True)
+                    index.add(self._entries_with(first, joined_texts([references]), joined_texts([metadata])))
             if all(run.built is not None for run in index.runs):
                 return
             yield _BUILDING
@@ -152,9 +160,11 @@ class AccountIndex:
 
     def _entries(self, first: int, last: int) -> "array[int]":
         """Return the entries for the accounts [first, last) as they are now. Any thread may call this."""
-        details = self._accounts.details
-        references, metadata = details.references_between(first, last), details.metadata_between(first, last)
-        if changed := dict(self._accounts.changed_metadata.items(first, last)):
+        return self._entries_with(first, *self._accounts.details.between(first, last))
+
+    def _entries_with(self, first: int, references: list[str], metadata: list[str]) -> "array[int]":
+        """Return the entries for the accounts from number `first` on that were opened with these details."""
+        if changed := dict(self._accounts.changed_metadata.items(first, first + len(metadata))):
             metadata = [changed.get(row, text) for row, text in enumerate(metadata, first)]
         return entries_of(first, references, metadata)
 

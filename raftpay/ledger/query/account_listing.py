@@ -1,10 +1,11 @@
 """Chooses the accounts for a page of `list_accounts`: by a search in account_index.py, or by prefix in id_order.py.
 
 The accounts of a page are compared with the query and read without a yield in between, so they show one moment. Only a
-limited caller's search can take several such steps.
+limited caller's search can take several such steps. If that needs details from disk, they are read, and the comparison
+begins again.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain, islice
 from typing import Final
 
@@ -14,6 +15,7 @@ from raftpay.ledger.query.account_index import AccountIndex, hashes_of
 from raftpay.ledger.query.id_order import IdOrder
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.slices import LongWork, Slices
+from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
 
 # One page looks at this many accounts at most, and a search at fewer, because it decodes their metadata. Either takes a
@@ -22,6 +24,8 @@ SCANNED_MAX: int = 16_384
 CANDIDATES_MAX: int = 2048
 # A page skips at most this many accounts that lack its prefix.
 _SKIPPED_MAX: Final = 1 << 20
+# The details of this many accounts are read first. Each further read doubles their number.
+_FIRST_READ: Final = 128
 _SEARCHING: Final = LongWork("limited search")
 
 # The accounts of a page, and the number of the account at which the next page begins, or None at the end.
@@ -40,17 +44,14 @@ class AccountLister:
         if hashes := hashes_of(query.reference, query.metadata):
             return (yield from self._search(query, hashes, first, is_limited=is_limited))
         rows, end = yield from self._with_prefix(query, first)
-        found, size = list[AccountRecord](), 0
-        for row in rows:
-            if self._matches(row, query):
-                found.append(self._accounts.record(row))
-                size += len(self._accounts.metadata_of(row))
-                if len(found) == query.limit or size > self._metadata_max:
-                    end = row + 1
-                    break
-        return found, end if end < len(self._accounts) else None
+        known: dict[int, Details] = {}
+        while (found := self._try_choose(rows, query, known, count_max=query.limit, size_max=self._metadata_max)) is None:
+            yield from self._read_more(rows, query, known)
+        if len(found) == query.limit or sum(found.values()) > self._metadata_max:
+            end = max(found) + 1
+        return [self._accounts.record(row, known.get(row)) for row in found], end if end < len(self._accounts) else None
 
-    def _with_prefix(self, query: AccountsQuery, first: int) -> Slices[tuple[Iterable[int], int]]:
+    def _with_prefix(self, query: AccountsQuery, first: int) -> Slices[tuple[list[int], int]]:
         """Return the accounts from `first` on that a page must look at, and the number at which they end."""
         parts, end, count = list[Sequence[int]](), first, 0
         has_filter = (query.currency, query.status, query.reference) != (None, None, None)
@@ -65,33 +66,73 @@ class AccountLister:
                 block_end = end - end % id_order.BLOCK_ACCOUNTS + id_order.BLOCK_ACCOUNTS
                 parts.append(range(end, end := min(block_end, len(self._accounts), end + SCANNED_MAX - count)))
             count += len(parts[-1])
-        return chain(*parts), end
+        return [*chain(*parts)], end
 
     def _search(self, query: AccountsQuery, hashes: list[int], first: int, *, is_limited: bool) -> Slices[_Listed]:
         """Return a page of a search. Unless it ends for its work, the next one begins at a matching account."""
-        found, size = list[AccountRecord](), 0
+        found, size, limit = list[AccountRecord](), 0, min(query.limit, CANDIDATES_MAX)
+        known: dict[int, Details] = {}
         while True:
             yield from self.index.update()
             rows = list(islice(self.index.candidates(hashes, first), CANDIDATES_MAX + 1))
-            for row in rows[:CANDIDATES_MAX]:
-                if self._matches(row, query):
-                    if len(found) == min(query.limit, CANDIDATES_MAX) or size > self._metadata_max:
-                        return found, row
-                    found.append(self._accounts.record(row))
-                    size += len(self._accounts.metadata_of(row))
+            some, size_left = rows[:CANDIDATES_MAX], self._metadata_max - size
+            chosen = self._try_choose(some, query, known, count_max=limit - len(found), size_max=size_left, has_next=True)
+            if chosen is None:
+                yield from self._read_more(some, query, known)
+                continue
+            for row, length in chosen.items():
+                if len(found) == limit or size > self._metadata_max:
+                    return found, row
+                found.append(self._accounts.record(row, known.get(row)))
+                size += length
             if len(rows) <= CANDIDATES_MAX:
                 return found, None
-            first = rows[-1]
+            first, known = rows[-1], {}
             if not is_limited:
                 return found, first
             yield _SEARCHING
 
-    def _matches(self, row: int, query: AccountsQuery) -> bool:
-        accounts, pairs = self._accounts, query.metadata
+    def _try_choose(
+        self,
+        rows: Sequence[int],
+        query: AccountsQuery,
+        known: Mapping[int, Details],
+        *,
+        count_max: int,
+        size_max: int,
+        has_next: bool = False,
+    ) -> dict[int, int] | None:
+        """Return the first matching accounts with the length of their metadata, or None if `known` lacks details.
+
+        They end with the one that reaches `count_max` or exceeds `size_max`, or with the next one if `has_next`.
+        """
+        accounts, pairs, found, size = self._accounts, query.metadata, dict[int, int](), 0
+        for row in rows:
+            if not self._may_match(row, query):
+                continue
+            if row not in known and accounts.details.is_in_file(row):
+                return None
+            reference, first_metadata = known.get(row) or accounts.details.of(row)
+            metadata = first_metadata if (changed := accounts.changed_metadata.get(row)) is None else changed
+            if query.reference in (None, reference) and (not pairs or pairs.items() <= decode_metadata(metadata).items()):
+                was_full = len(found) == count_max or size > size_max
+                found[row], size = len(metadata), size + len(metadata)
+                if was_full if has_next else len(found) == count_max or size > size_max:
+                    break
+        return found
+
+    def _read_more(self, rows: Sequence[int], query: AccountsQuery, known: dict[int, Details]) -> Slices[None]:
+        """Add the details of the next accounts that may match to `known`."""
+        unread = (row for row in rows if row not in known and self._may_match(row, query))
+        some = list(islice(unread, max(len(known), min(_FIRST_READ, query.limit + 1))))
+        known.update(zip(some, (yield from self._accounts.details.read(some)), strict=True))
+        yield
+
+    def _may_match(self, row: int, query: AccountsQuery) -> bool:
+        """Return whether the account matches the query, apart from its reference and its metadata."""
+        accounts = self._accounts
         return (
             accounts.ids[row].startswith(query.prefix)
             and (query.currency is None or accounts.currencies[row] == query.currency)
             and (query.status is None or accounts.status(row) == query.status)
-            and (query.reference is None or accounts.details.reference(row) == query.reference)
-            and (not pairs or pairs.items() <= decode_metadata(accounts.metadata_of(row)).items())
         )

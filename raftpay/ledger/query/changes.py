@@ -29,6 +29,7 @@ from raftpay.ledger.row import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOI
 from raftpay.ledger.sealed_history import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.system_rows import NoteKind, has_successor, note_details
+from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import AUDIT_ACCOUNT, TIME_MAX, AccountFlag, TransferFlag
 
@@ -309,8 +310,9 @@ class _Page:
             account = self.at.account
             self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
             if is_shown(accounts.ids[account], self._prefix):
-                self.items.append(self._opening(account, first_action_time, is_linked=is_linked))
-                self.size += len(accounts.details.metadata(account))
+                (details,) = yield from accounts.details.read([account])
+                self.items.append(self._opening(account, details, first_action_time, is_linked=is_linked))
+                self.size += len(details[1])
             if not self.at.account % EVENTS_PER_SLICE:
                 yield
         self._end_chain()
@@ -405,8 +407,8 @@ class _Page:
         if self.items and self.items[-1].is_linked:
             self.items[-1] = replace(self.items[-1], is_linked=False)
 
-    def _opening(self, account: int, first_action_time: int, *, is_linked: bool) -> Change:
-        now = self._accounts.record(account)
+    def _opening(self, account: int, details: Details, first_action_time: int, *, is_linked: bool) -> Change:
+        now = self._accounts.record(account, details)
         record: AccountRecord = replace(
             now,
             overdraft_limit=self._accounts.first_limit(account),
@@ -415,7 +417,7 @@ class _Page:
             debits_posted=0,
             credits_pending=0,
             credits_posted=0,
-            metadata=decode_metadata(self._accounts.details.metadata(account)),
+            metadata=decode_metadata(details[1]),
         )
         return Change(
             self._sequence,

@@ -45,6 +45,7 @@ from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed_history import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Answer, LongWork, Slices
 from raftpay.ledger.system_rows import hold_id, is_successor, note_details
+from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.holds import STATUS_NAMES
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import trial_balance
@@ -159,13 +160,28 @@ class Queries:
         self._lister = AccountLister(tables.accounts, self._order, METADATA_PER_PAGE_MAX)
         self._status = TransferStatusReader(tables, history)
 
-    def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
+    def account_details(self, ids: Sequence[str]) -> Slices[dict[int, Details]]:
+        """Read what `lookup_accounts` needs from disk for these accounts."""
+        accounts = self._tables.accounts
+        if not accounts.details.has_files:
+            return {}
+        rows = sorted({row for row in map(accounts.rows.get, ids) if row is not None})
+        return dict(zip(rows, (yield from accounts.details.read(rows)), strict=True))
+
+    def lookup_accounts(self, ids: Sequence[str], details: Mapping[int, Details]) -> list[AccountRecord | None]:
+        """Return the accounts as they are now. `details` is what `account_details` has returned for them."""
         accounts = self._tables.accounts
         rows = map(accounts.rows.get, ids)
-        return [None if row is None else accounts.record(row) for row in rows]
+        return [None if row is None else accounts.record(row, details.get(row)) for row in rows]
 
     def has_account(self, account_id: str) -> bool:
         return account_id in self._tables.accounts.rows
+
+    def flags_of(self, account_id: str) -> int:
+        """Return the flags of the account, or 0 if it does not exist."""
+        accounts = self._tables.accounts
+        row = accounts.rows.get(account_id)
+        return 0 if row is None else accounts.flags[row]
 
     def currency_of(self, account_id: str) -> str:
         accounts = self._tables.accounts

@@ -21,8 +21,9 @@ from raftpay.ledger.fields import (
 )
 from raftpay.ledger.results import CreateAccountResult, Result
 from raftpay.ledger.rules.batches import LINKED, chain_end, create_batch, create_events
+from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.ledger_tables import LedgerTables
-from raftpay.ledger.types import Account, AccountFlag
+from raftpay.ledger.types import Account, AccountFlag, Command, CreateAccounts, ReplaySteps, UpdateAccount
 
 _KNOWN_FLAGS: Final = sum(AccountFlag)
 _LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
@@ -136,3 +137,15 @@ def _try_encode(events: Sequence[Account]) -> bytes | None:
         return msgpack.encode(events)
     except (OverflowError, UnicodeEncodeError):
         return None
+
+
+def accounts_read_by(command: Command, accounts: Accounts) -> list[int]:
+    """Return the existing accounts whose details the command reads, because it opens them again or changes them."""
+    steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
+    ids = list[str]()
+    for request in (*command.requests, *(step.request for step in steps)):
+        if isinstance(request, CreateAccounts):
+            ids += [event.id for event in request.events]
+        elif isinstance(request, UpdateAccount):
+            ids.append(request.account_id)
+    return sorted({row for row in map(accounts.rows.get, ids) if row is not None})

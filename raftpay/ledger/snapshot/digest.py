@@ -161,14 +161,15 @@ class StateHasher:
 
     def _pack_accounts(self, first: int, last: int) -> bytes:
         accounts, later = self._tables.accounts, list[bytes]()
+        references, metadata = accounts.details.between(first, last)
         if self._tables.v4_start is not None and last > self._tables.v4_start.account:
-            texts = texts_between(accounts.callers, first, last), accounts.details.metadata_between(first, last)
+            texts = texts_between(accounts.callers, first, last), metadata
             later = [*map(packed_texts, texts), pack_numbers(accounts.first_rows[first:last])]
         return b"".join(
             (
                 packed_texts(texts_between(accounts.ids, first, last)),
                 packed_texts(texts_between(accounts.currencies, first, last)),
-                packed_texts(accounts.details.references_between(first, last)),
+                packed_texts(references),
                 pack_numbers(accounts.codes[first:last]),
                 pack_numbers(accounts.flags[first:last]),
                 pack_numbers(accounts.created_at[first:last]),

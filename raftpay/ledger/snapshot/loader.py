@@ -6,16 +6,21 @@ segment boundaries, and the queue of expiries. Everything else is checked for co
 
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain, compress, pairwise, repeat
 from operator import lt
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from raftpay import native
 from raftpay.ledger.results import NO_REFUSAL
 from raftpay.ledger.row import FIRST_VERSION, PENDING, REVERSAL, LedgerRow, RowBlock, RowColumns, joined_texts
 from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.account_files import AccountLayout, Moment, follows_from_rows, load_group
 from raftpay.ledger.snapshot.digest import HasherState
+from raftpay.ledger.snapshot.hold_files import load_holds
 from raftpay.ledger.snapshot.messages import (
     PART_ROWS,
     AccessPart,
@@ -23,12 +28,14 @@ from raftpay.ledger.snapshot.messages import (
     AccountsPart,
     BlockHead,
     FailedPart,
+    FilesPart,
     FirstLimitsPart,
     LedgerHead,
     LedgerPart,
     MetadataPart,
     OpeningPart,
     RefusalsPart,
+    ReplayedPart,
     RetainedHoldsPart,
     ReversedPart,
     RowsPart,
@@ -40,8 +47,11 @@ from raftpay.ledger.snapshot.messages import (
     spans,
 )
 from raftpay.ledger.snapshot.window import SegmentBoundary, WindowSizes
+from raftpay.ledger.snapshot.writer import FileLayout
 from raftpay.ledger.system_rows import hold_id, is_successor
+from raftpay.ledger.table_files import TableFiles
 from raftpay.ledger.tables.account_columns import number_texts, pack_numbers, pack_texts, unpack_numbers, zeros
+from raftpay.ledger.tables.account_details import AccountDetails
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN, RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
@@ -59,18 +69,28 @@ class LoadedTables(NamedTuple):
     fold: HasherState
     boundaries: list[SegmentBoundary]
     time: int
+    layout: FileLayout
+    # The value for `RowWindow.measured`, if the snapshot has table files.
+    measured: tuple[int, int] | None = None
 
 
-def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
+def empty_tables(sizes: WindowSizes, files: TableFiles | None) -> LedgerTables:
+    tables = LedgerTables(sizes.first_number)
+    tables.accounts.details = AccountDetails(files, sizes.group_accounts)
+    return tables
+
+
+def load(chunks: Iterable[bytes], sizes: WindowSizes, files: TableFiles | None) -> LoadedTables:
     """Build the ledger's state from a snapshot. `sizes` must be the sizes that the snapshot was made with.
 
     Raises LedgerSnapshotVersionError for an unknown version, and ValueError if the snapshot is corrupt or inconsistent.
+    Raises DamagedFileError if a table file is damaged or missing. Files of details are not read.
     """
     head, parts = read_ledger_snapshot(chunks)
-    found = WindowSizes(*head.sizes)
+    found = structs.replace(WindowSizes(*head.sizes), group_accounts=sizes.group_accounts)
     if found != sizes:
         raise ValueError(f"the ledger snapshot was made with {found}, expected {sizes}")
-    loader = _SnapshotLoader(head)
+    loader = _SnapshotLoader(head, empty_tables(sizes, files), files)
     for part in parts:
         loader.add(part)
     try:
@@ -84,9 +104,10 @@ def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
 class _SnapshotLoader:
     """Collects the parts of a snapshot into new tables, then rebuilds the indexes and checks for consistency."""
 
-    def __init__(self, head: LedgerHead) -> None:
-        self._head = head
-        self._tables = LedgerTables(WindowSizes(*head.sizes).first_number)
+    def __init__(self, head: LedgerHead, tables: LedgerTables, files: TableFiles | None) -> None:
+        self._head, self._tables, self._files = head, tables, files
+        self._layout = FileLayout()
+        self._measured: tuple[int, int] | None = None
         self._blocks: list[RowBlock] = []
         self._retained: list[RetainedPart] = []
         # A RunsPart carries some text columns of the RowsPart that follows it. They wait here for that RowsPart.
@@ -95,8 +116,10 @@ class _SnapshotLoader:
         # An AccountsPart waits here for the next message, which may be its AccountDetailsPart.
         self._accounts_part: AccountsPart | None = None
         # The accounts start with their opening balances, of which `_opening_count` have been read so far. Replaying the
-        # rows must lead to the balances in `_final`.
-        self._opening_count = 0
+        # rows must lead to the hashes in `_replayed` for the `_filed_count` accounts in table files, and to the
+        # balances in `_final` for the others.
+        self._opening_count = self._filed_count = 0
+        self._replayed: list[ReplayedPart] = []
         self._final: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
 
     def add(self, part: LedgerPart) -> None:
@@ -107,6 +130,10 @@ class _SnapshotLoader:
             raise ValueError("the ledger snapshot is corrupt: it has details of accounts that do not come before them")
         if isinstance(part, AccountsPart | AccountDetailsPart):
             self._accounts_part = part if isinstance(part, AccountsPart) else None
+        elif isinstance(part, FilesPart):
+            self._add_files(part)
+        elif isinstance(part, ReplayedPart):
+            self._replayed.append(part)
         elif isinstance(part, MetadataPart):
             tables.accounts.changed_metadata.update(part.pairs)
         elif isinstance(part, Version4Part):
@@ -133,6 +160,25 @@ class _SnapshotLoader:
             self._blocks.append(RowBlock(part.first, part.first_slot, part.first_failed))
         else:
             self._add_to_block(part)
+
+    def _add_files(self, part: FilesPart) -> None:
+        accounts, files = self._tables.accounts, self._files
+        if files is None:
+            raise ValueError("the ledger snapshot names table files, and cannot be loaded without its data directory")
+        if len(accounts) or self._retained or not self._head.boundaries:
+            raise ValueError("the ledger snapshot is corrupt: its table files are not named at its start")
+        accounts.details = AccountDetails(files, part.group_accounts)
+        try:
+            for group in part.groups:
+                load_group(files, accounts, group, part.changes)
+            holds = [load_holds(files, file) for file in part.holds]
+        except ValueError as error:
+            raise ValueError(f"the ledger snapshot does not fit its table files: {error}") from error
+        self._retained = [kept for _, parts in holds for kept in parts]
+        self._layout.accounts = AccountLayout(part.groups, part.changes, max(part.changes, default=0))
+        self._layout.holds, self._measured = [stored for stored, _ in holds], part.measured
+        self._filed_count = len(accounts)
+        self._opening_count = min(len(accounts), self._head.boundaries[0].accounts)
 
     def _add_accounts(self, part: AccountsPart, details: AccountDetailsPart | None) -> None:
         count, self._accounts_part = len(part.ids), None
@@ -193,7 +239,7 @@ class _SnapshotLoader:
         for line in run_slices(trial_balance(tables.accounts, tables.transfers)):
             if not line.is_balanced:
                 raise ValueError(f"debits and credits in {line.currency} differ: {line}")
-        return LoadedTables(tables, head.fold, boundaries, head.time)
+        return LoadedTables(tables, head.fold, boundaries, head.time, self._layout, self._measured)
 
     def _check_accounts(self) -> None:
         accounts, head = self._tables.accounts, self._head
@@ -358,7 +404,13 @@ class _SnapshotLoader:
                 native.applying.replay(self._tables, block)
             elif boundaries:
                 histories.replay(block)
-        if not all(map(_are_equal, accounts.balance_columns(), self._final)):
+        now, size, groups = accounts.view(), accounts.details.group_accounts, self._layout.accounts.groups
+        self._layout.accounts = replace(self._layout.accounts, moment=Moment.of(boundaries[0].balances, now))
+        if (
+            [part.group for part in self._replayed] != [*range(len(groups))]
+            or not all(follows_from_rows(now, size, part) for part in self._replayed)
+            or not all(map(_ends_with, accounts.balance_columns(), repeat(self._filed_count), self._final))
+        ):
             raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
         return boundaries
 
@@ -377,9 +429,10 @@ def _retained_part(pendings: Sequence[LedgerRow]) -> RetainedPart:
         raise ValueError("the ledger snapshot is corrupt: a number of a pending transfer is too large") from error
 
 
-def _are_equal(one: "array[int]", other: "array[int]") -> bool:
-    """Compare two columns in small pieces, so that no single call holds the GIL for long."""
-    return all(one[first:last] == other[first:last] for first, last in spans(max(len(one), len(other))))
+def _ends_with(column: "array[int]", start: int, rest: "array[int]") -> bool:
+    """Return whether `column[start:]` equals `rest`. It compares small pieces, so that none holds the GIL for long."""
+    pieces = spans(max(len(column) - start, len(rest)))
+    return all(column[start + first : start + last] == rest[first:last] for first, last in pieces)
 
 
 def _add_accounts(accounts: Accounts, part: AccountsPart, details: AccountDetailsPart | None) -> None:

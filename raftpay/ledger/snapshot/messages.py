@@ -3,12 +3,15 @@
 A snapshot is a stream of msgpack messages, each preceded by its length (u32, little-endian). The head comes first, then
 each table in parts, with the blocks of rows last. The stream may be split into chunks anywhere, even inside a message.
 The storage package detects damaged bytes with checksums.
+
+A large ledger keeps its older accounts and holds in table files (account_files.py, hold_files.py). A FilesPart then
+names those files, and the other messages leave out what they contain.
 """
 
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -16,14 +19,16 @@ from msgspec import Struct
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import VERSIONS, LedgerRow
 from raftpay.ledger.snapshot.digest import HasherState
-from raftpay.ledger.types import SETTINGS_VERSION, Access
+from raftpay.ledger.table_files import TableRef
+from raftpay.ledger.types import TABLE_FILES_VERSION, Access
 
 # A snapshot is written in the oldest format version that fits its content, so that older releases can read it.
 # - Version 2 has 32-bit links and starts at row 0. Version 3 has neither limit, and version 4 adds the access list.
 # - Version n + 1 has the row columns of command version n (row.py).
 # - A ledger needs version 5 once it has applied a command of version 4, and version 6 while it has settings.
+# - Version 7 names table files.
 ACCESS_VERSION: Final = 4
-SNAPSHOT_VERSION: Final = max(SETTINGS_VERSION, VERSIONS[-1]) + 1
+SNAPSHOT_VERSION: Final = max(TABLE_FILES_VERSION, VERSIONS[-1]) + 1
 SNAPSHOT_VERSION_MIN: Final = 2
 # Each message contains at most this many rows, which is a few hundred kilobytes.
 PART_ROWS: Final = 4096
@@ -50,7 +55,7 @@ class LedgerHead(Struct, frozen=True, array_like=True):
     """The first message of a ledger snapshot, with its counts and totals. `version` must stay the first field."""
 
     version: int
-    # The values of a WindowSizes, in field order. Snapshots before version 3 lack the last one, `first_number`.
+    # The value of `WindowSizes.replicated`. Snapshots before version 3 lack the last one, `first_number`.
     sizes: tuple[int, ...]
     time: int
     # The sum of all amounts ever transferred, as decimal text because it has no upper bound.
@@ -183,6 +188,46 @@ class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
     pairs: list[tuple[str, bytes]]
 
 
+class GroupFiles(Struct, frozen=True, array_like=True):
+    """The table files of one full group of accounts."""
+
+    columns: TableRef
+    details: TableRef
+    base: TableRef
+    # The serial numbers of the change files that have later values of this group than its base, oldest first.
+    changes: tuple[int, ...]
+
+
+class HoldsFile(Struct, frozen=True, array_like=True):
+    """A table file with `count` holds. `open_bits` has a bit for each, the last one lowest, set if it is open."""
+
+    ref: TableRef
+    count: int
+    open_bits: bytes
+
+
+class FilesPart(Struct, frozen=True, array_like=True, tag=17):
+    """The table files with the oldest accounts and the oldest retained holds. It comes before all other accounts."""
+
+    group_accounts: Annotated[int, msgspec.Meta(ge=1)]
+    groups: list[GroupFiles]
+    changes: dict[int, TableRef]
+    holds: list[HoldsFile]
+    # The value of `RowWindow.measured`.
+    measured: tuple[int, int]
+
+
+class ReplayedPart(Struct, frozen=True, array_like=True, tag=18):
+    """The hash of the current balances of some accounts in a group, or of all if `accounts` is None.
+
+    They include all that the snapshot's rows change. Table files have only the balances before those rows.
+    """
+
+    group: int
+    accounts: bytes | None
+    digest: bytes
+
+
 LedgerPart = (
     AccessPart
     | AccountsPart
@@ -200,6 +245,8 @@ LedgerPart = (
     | AccountDetailsPart
     | MetadataPart
     | SettingsPart
+    | FilesPart
+    | ReplayedPart
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()

@@ -22,6 +22,7 @@ from raftpay.ledger.row import RowBlock, join_columns, selected
 from raftpay.ledger.sealed_history import SegmentAccounts, SegmentRows
 from raftpay.ledger.snapshot.digest import StateHasher
 from raftpay.ledger.tables.account_columns import texts_between
+from raftpay.ledger.tables.account_details import GROUP_ACCOUNTS
 from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.holds import RetainedPart
@@ -50,6 +51,14 @@ class WindowSizes(Struct, frozen=True):
     # The number of the first row, the first hold and the first refused id. Tests and simulations set it above 0, to
     # reach the large numbers that real clusters have after years.
     first_number: int = 0
+    # Snapshots keep accounts in table files of this many. No result depends on it, and a snapshot that has such files
+    # brings its own value.
+    group_accounts: int = GROUP_ACCOUNTS
+
+    @property
+    def replicated(self) -> tuple[int, int, int]:
+        """Return the values that must be the same on all nodes."""
+        return self.block_entries, self.segment_entries, self.first_number
 
 
 class SegmentBoundary(Struct, frozen=True):
@@ -99,17 +108,18 @@ class Segment:
 
     def _opened_accounts(self) -> SegmentAccounts:
         accounts, first, last = self._accounts, self._begin.accounts, self._end.accounts
+        references, metadata = accounts.details.between(first, last)
         return SegmentAccounts(
             first=first,
             ids=texts_between(accounts.ids, first, last),
             currencies=texts_between(accounts.currencies, first, last),
-            references=accounts.details.references_between(first, last),
+            references=references,
             codes=accounts.codes[first:last],
             flags=accounts.flags[first:last],
             created_at=accounts.created_at[first:last],
             first_limits=accounts.first_limits_of(first, last),
             callers=texts_between(accounts.callers, first, last),
-            metadata=accounts.details.metadata_between(first, last),
+            metadata=metadata,
             first_rows=accounts.first_rows[first:last],
         )
 
@@ -130,6 +140,18 @@ class RowWindow:
         # The size of the first metadata of the accounts that were opened since the last boundary, up to the account
         # number `_measured_accounts`.
         self._measured_accounts, self._opened_bytes = self.boundaries[-1].accounts, 0
+
+    @property
+    def measured(self) -> tuple[int, int]:
+        """Return up to which account the current segment's metadata is measured, and its size so far.
+
+        A snapshot with table files stores this, because measuring again would read those files.
+        """
+        return self._measured_accounts, self._opened_bytes
+
+    @measured.setter
+    def measured(self, stored: tuple[int, int]) -> None:
+        self._measured_accounts, self._opened_bytes = stored
 
     def _new_boundary(self, *, number: int, time: int) -> SegmentBoundary:
         accounts, transfers = self._tables.accounts, self._tables.transfers

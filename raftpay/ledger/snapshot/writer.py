@@ -6,10 +6,14 @@ view of the accounts' values that change in place (tables/account_views.py). For
 and for append-only columns it keeps only their length. `LedgerSnapshot.chunks` serialises all this later, possibly in
 another thread, while the ledger keeps applying commands. That is safe because the data that was not copied no longer
 changes. Rows that left memory earlier are not in the snapshot, but in the sealed history on disk.
+
+A large ledger first calls `write_tables`, which puts its older accounts and holds into table files. Most of those files
+exist already, from the last snapshot. Without that call, the snapshot has everything itself.
 """
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import compress
 from typing import Final, cast
 
@@ -17,7 +21,9 @@ from msgspec import Raw, Struct, msgpack, structs
 
 from raftpay import native
 from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, columns_of
+from raftpay.ledger.snapshot.account_files import AccountFileWriter, AccountLayout
 from raftpay.ledger.snapshot.digest import HasherState, runs_of
+from raftpay.ledger.snapshot.hold_files import HoldFileWriter, StoredHolds, open_holds_between
 from raftpay.ledger.snapshot.messages import (
     ACCESS_VERSION,
     PART_ROWS,
@@ -27,6 +33,7 @@ from raftpay.ledger.snapshot.messages import (
     BlockHead,
     BoundaryHead,
     FailedPart,
+    FilesPart,
     FirstLimitsPart,
     LedgerHead,
     MetadataPart,
@@ -44,21 +51,45 @@ from raftpay.ledger.snapshot.messages import (
     spans,
 )
 from raftpay.ledger.snapshot.window import RowWindow
-from raftpay.ledger.tables.account_columns import pack_numbers, texts_between
+from raftpay.ledger.table_files import TableFiles, TableRef
+from raftpay.ledger.tables.account_columns import encodable_texts, pack_numbers, texts_between
 from raftpay.ledger.tables.account_views import AccountsView
 from raftpay.ledger.tables.holds import PendingTable, place_of
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import entries_of
-from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION
+from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION, TABLE_FILES_VERSION
 
 # A view of the accounts is read for this many messages at a time.
 _PARTS_PER_READ: Final = 16
 
 
-class LedgerSnapshot:
-    """A point-in-time view of the ledger, which must be created between two commands."""
+@dataclass(slots=True)
+class FileLayout:
+    """The table files of a ledger's last snapshot, on which the next one builds."""
 
-    def __init__(self, tables: LedgerTables, fold: HasherState, window: RowWindow, *, time: int) -> None:
+    accounts: AccountLayout = field(default_factory=AccountLayout)
+    holds: Sequence[StoredHolds] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.accounts.groups or self.holds)
+
+
+class LedgerSnapshot:
+    """A point-in-time view of the ledger, which must be created between two commands.
+
+    `files` is None if the snapshot must not use table files. `note_stored` updates the ledger's `layout`.
+    """
+
+    def __init__(
+        self,
+        tables: LedgerTables,
+        fold: HasherState,
+        window: RowWindow,
+        *,
+        time: int,
+        files: TableFiles | None,
+        layout: FileLayout,
+    ) -> None:
         accounts, transfers, pendings = tables.accounts, tables.transfers, tables.pendings
         self._columns = accounts
         left_out = window.count_needless_blocks()
@@ -70,7 +101,7 @@ class LedgerSnapshot:
             version = SETTINGS_VERSION + 1
         self._head = LedgerHead(
             version=max(version, transfers.open.version + 1),
-            sizes=structs.astuple(window.sizes),
+            sizes=window.sizes.replicated,
             time=time,
             volume=str(tables.volume),
             last_timestamp=transfers.last_timestamp,
@@ -88,15 +119,39 @@ class LedgerSnapshot:
             fold=fold,
         )
         # Copy the data that changes in place. Everything else is append-only, or is copied before it changes.
-        self._statuses, self._slots = pendings.statuses[:], pendings.slots[:]
+        self._pendings = PendingTable(0)
+        self._pendings.statuses, self._pendings.slots = pendings.statuses[:], pendings.slots[:]
         self._access = [*tables.access.values()]
         self._settings = tables.settings.values.copy()
         self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
         self._retained = transfers.retained.parts()
         self._blocks = transfers.blocks[left_out:]
-        self._first_status = place_of(self._slots, self._blocks[0].first_slot) if self._v4_start else 0
+        self._first_status = place_of(pendings.slots, self._blocks[0].first_slot) if self._v4_start else 0
         # These are the accounts at the oldest segment boundary, and now.
         self._views = [window.boundaries[0].balances, accounts.view()]
+        self._files, self._ledger_layout, self._measured = files, layout, window.measured
+        self._old_layout, self._layout = FileLayout(layout.accounts, layout.holds), FileLayout()
+
+    def write_tables(self) -> Iterator[None]:
+        """Write the table files that this snapshot lacks, in steps. This may run in any thread, before `chunks`."""
+        if self._files is not None:
+            size = self._columns.details.group_accounts
+            accounts = yield from self._account_writer().write(self._old_layout.accounts)
+            holds = HoldFileWriter(self._files, self._retained, self._pendings, size)
+            self._layout = FileLayout(accounts, (yield from holds.write(self._old_layout.holds)))
+
+    def _account_writer(self) -> AccountFileWriter:
+        assert self._files is not None
+        return AccountFileWriter(self._files, self._columns, *self._views)
+
+    @property
+    def table_refs(self) -> list[TableRef]:
+        """Return the table files that this snapshot needs. Groups with equal content share a file."""
+        return [*dict.fromkeys([*self._layout.accounts.refs, *(file.ref for file in self._layout.holds)])]
+
+    def note_stored(self) -> None:
+        """Let later snapshots build on the table files of this one, which is durable. Call this between commands."""
+        self._ledger_layout.accounts, self._ledger_layout.holds = self._layout.accounts, self._layout.holds
 
     def release(self) -> None:
         """Free the memory that only this snapshot needs. `chunks` must not be called afterwards."""
@@ -112,20 +167,24 @@ class LedgerSnapshot:
         # block that was being filled, because full blocks never change and can be checked later.
         closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
+        row_version = max(row_version, TABLE_FILES_VERSION) if self._layout else row_version
         yield structs.replace(self._head, version=row_version + 1)
         yield from [self._v4_start] if self._v4_start else []
         opening, view = self._views
-        for first, last, values in _values_in_parts(view):
-            yield self._accounts(first, last, values)
+        start = len(self._layout.accounts.groups) * self._columns.details.group_accounts
+        yield from self._files_messages() if self._layout else ()
+        for first, last, values in _values_in_parts(view, start):
+            references, metadata = self._columns.details.between(first, last)
+            yield self._accounts(first, last, values, references)
             if self._v4_start and last > self._v4_start.account:
-                yield self._account_details(first, last)
-        yield from map(MetadataPart, in_parts(view.changed_metadata.items(0, len(view))))
-        for _, _, values in _values_in_parts(opening):
+                yield self._account_details(first, last, metadata)
+        yield from map(MetadataPart, in_parts(view.changed_metadata.items(start, len(view))))
+        for _, _, values in _values_in_parts(opening, start):
             yield OpeningPart(values[:4])
-        statuses = self._statuses[self._first_status :]
+        statuses = self._pendings.statuses[self._first_status :]
         for first, last in spans(len(statuses)):
             yield StatusesPart(pack_numbers(statuses[first:last]))
-        for pairs in in_parts(view.first_limits.items(0, len(view))):
+        for pairs in in_parts(view.first_limits.items(start, len(view))):
             yield FirstLimitsPart(pairs)
         for pairs in in_parts(entries_of(self._reversed_amounts)):
             yield ReversedPart(pairs)
@@ -136,17 +195,22 @@ class LedgerSnapshot:
         for block in self._blocks:
             yield from self._block(block, row_version)
 
+    def _files_messages(self) -> Iterator[Struct]:
+        accounts, holds = self._layout.accounts, [file.message for file in self._layout.holds]
+        size = self._columns.details.group_accounts
+        yield FilesPart(size, [*accounts.groups], {**accounts.changes}, holds, self._measured)
+        yield from map(self._account_writer().replayed, range(len(accounts.groups)))
+
     def _retained_holds(self, row_version: int) -> Iterator[RetainedHoldsPart]:
-        """Yield the open holds that were kept in memory when their blocks of transfer rows were freed.
+        """Yield the open holds that were kept in memory when their blocks were freed, and that are in no file.
 
         There may be a million of them, so they are encoded straight from their columns, without LedgerRow objects.
         """
-        pendings = PendingTable(0)
-        pendings.statuses, pendings.slots = self._statuses, self._slots
+        first = self._layout.holds[-1].slots[-1] + 1 if self._layout.holds else 0
         pieces, count = list[bytes](), 0
-        for part in self._retained:
+        for part, is_open in open_holds_between(self._retained, self._pendings, first, self._pendings.next_slot):
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
-            places = array("q", compress(range(len(part)), pendings.open_among(part.cells)))
+            places = array("q", compress(range(len(part)), is_open))
             while places:
                 some, places = places[: PART_ROWS - count], places[PART_ROWS - count :]
                 pieces.append(_packed_rows(columns, some))
@@ -163,23 +227,25 @@ class LedgerSnapshot:
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
             oldest = block.texts(FIRST_VERSION)
             if later := [runs_of(column, first, last) for column in block.texts(row_version)[len(oldest) :]]:
-                yield RunsPart([(pack_numbers(counts), _texts(texts, 0, len(texts))) for counts, texts in later])
+                yield RunsPart(
+                    [(pack_numbers(counts), encodable_texts(texts, 0, len(texts))) for counts, texts in later]
+                )
             numbers = [pack_numbers(column[first:last]) for column in block.columns(row_version)]
             for place in range(len(block.columns(FIRST_VERSION)), len(numbers)):
                 if numbers[place] == bytes(len(numbers[place])):
                     numbers[place] = b""
-            yield RowsPart([_texts(column, first, last) for column in oldest], numbers)
+            yield RowsPart([encodable_texts(column, first, last) for column in oldest], numbers)
         for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
             ids = block.failed[first:last]
             yield RefusalsPart(ids, block.refusals[first:last]) if self._v4_start else FailedPart(ids)
 
-    def _accounts(self, first: int, last: int, values: list[bytes]) -> AccountsPart:
+    def _accounts(self, first: int, last: int, values: list[bytes], references: list[str]) -> AccountsPart:
         accounts = self._columns
         *balances, limits, guards = values
         return AccountsPart(
-            ids=_texts(accounts.ids, first, last),
-            currencies=_texts(texts_between(accounts.currencies, first, last), 0, last - first),
-            references=_texts(accounts.details.references_between(first, last), 0, last - first),
+            ids=encodable_texts(accounts.ids, first, last),
+            currencies=encodable_texts(texts_between(accounts.currencies, first, last), 0, last - first),
+            references=encodable_texts(references, 0, last - first),
             codes=pack_numbers(accounts.codes[first:last]),
             flags=pack_numbers(accounts.flags[first:last]),
             guards=guards,
@@ -188,18 +254,18 @@ class LedgerSnapshot:
             balances=balances,
         )
 
-    def _account_details(self, first: int, last: int) -> AccountDetailsPart:
+    def _account_details(self, first: int, last: int, metadata: list[str]) -> AccountDetailsPart:
         accounts = self._columns
         return AccountDetailsPart(
-            callers=_texts(texts_between(accounts.callers, first, last), 0, last - first),
-            first_metadata=_texts(accounts.details.metadata_between(first, last), 0, last - first),
+            callers=encodable_texts(texts_between(accounts.callers, first, last), 0, last - first),
+            first_metadata=encodable_texts(metadata, 0, last - first),
             first_rows=pack_numbers(accounts.first_rows[first:last]),
         )
 
 
-def _values_in_parts(view: AccountsView) -> Iterator[tuple[int, int, list[bytes]]]:
-    """Yield each range of accounts that fits in one message, and the packed values that the view has for it."""
-    for start in range(0, len(view), _PARTS_PER_READ * PART_ROWS):
+def _values_in_parts(view: AccountsView, begin: int) -> Iterator[tuple[int, int, list[bytes]]]:
+    """Yield each range of accounts from `begin` on that fits in one message, and its packed values in the view."""
+    for start in range(begin, len(view), _PARTS_PER_READ * PART_ROWS):
         values = view.values(range(start, min(start + _PARTS_PER_READ * PART_ROWS, len(view))))
         for first, last in spans(len(values[0])):
             yield start + first, start + last, [pack_numbers(column[first:last]) for column in values]
@@ -215,10 +281,3 @@ def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[i
 def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
     array_head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return RetainedHoldsPart(cast(list[LedgerRow], Raw(b"".join((array_head, *pieces)))))
-
-
-def _texts(column: list[str], first: int, last: int) -> list[str]:
-    """Return `column[first:last]` as a value for the msgpack encoder. Compiled code returns it already encoded."""
-    if native.IS_COMPILED and isinstance(column, native.Texts):
-        return cast(list[str], Raw(column.as_msgpack(first, last)))
-    return column[first:last]

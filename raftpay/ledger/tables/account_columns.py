@@ -10,7 +10,9 @@ import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, count, pairwise
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar, cast
+
+from msgspec import Raw
 
 from raftpay import native
 from raftpay.ledger.row import joined_texts, new_texts
@@ -75,6 +77,13 @@ def texts_between(column: list[str], first: int, last: int) -> list[str]:
     if last - first <= _PIECE_ACCOUNTS:
         return column.part(first, last)
     return joined_texts(column.part(at, min(at + _PIECE_ACCOUNTS, last)) for at in range(first, last, _PIECE_ACCOUNTS))
+
+
+def encodable_texts(column: list[str], first: int, last: int) -> list[str]:
+    """Return `column[first:last]` as a value for the msgpack encoder. Compiled code returns it already encoded."""
+    if native.IS_COMPILED and isinstance(column, native.Texts):
+        return cast(list[str], Raw(column.as_msgpack(first, last)))
+    return column[first:last]
 
 
 def count_bytes(column: list[str], first: int, last: int) -> int:

@@ -1,52 +1,202 @@
-"""The reference and the metadata that each account was opened with. They never change, and no transfer needs them."""
+"""The reference and the metadata that each account was opened with. They never change, and no transfer needs them.
+
+Accounts are divided into *groups* of a fixed size. The details of a full group leave memory once a snapshot has written
+them to a table file. Each block of that file has PAGE_ACCOUNTS accounts, so one read gives the details of an account.
+
+On the event loop, use `read`, which never waits for the disk. The other methods give the same answers, but may wait.
+"""
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec import msgpack
 
 from raftpay.ledger.row import new_texts
-from raftpay.ledger.tables.account_columns import LONG_ACCOUNTS, count_bytes, reserve_pages, texts_between
+from raftpay.ledger.slices import Slices, run_slices
+from raftpay.ledger.table_files import TableFiles, TableRef
+from raftpay.ledger.tables.account_columns import count_bytes, encodable_texts, texts_between
+
+GROUP_ACCOUNTS: Final = 65_536
+PAGE_ACCOUNTS: Final = 16
+# `read` yields after the details of this many accounts, which take about a millisecond.
+_READ_AT_ONCE: Final = 128
+
+# An account's reference and its encoded first metadata.
+Details = tuple[str, str]
+
+_encode: Final = msgpack.Encoder().encode
+_decode: Final = msgpack.Decoder(tuple[list[str], list[str]]).decode
+_EMPTY_PAGE: Final = ([""] * PAGE_ACCOUNTS, [""] * PAGE_ACCOUNTS)
+
+
+class _Group(NamedTuple):
+    """The details of one group of accounts, while they are in memory."""
+
+    references: list[str]
+    metadata: list[str]
 
 
 class AccountDetails:
     """Stores each account's reference and encoded first metadata, by account number. Any thread may read them."""
 
-    __slots__ = ("_metadata", "_references")
+    __slots__ = ("_files", "_groups", "_prefetched", "group_accounts")
 
-    def __init__(self) -> None:
-        self._references, self._metadata = new_texts(), new_texts()
+    def __init__(self, files: TableFiles | None = None, group_accounts: int = GROUP_ACCOUNTS) -> None:
+        self._files, self.group_accounts = files, group_accounts
+        # The groups in files come first. The last group is in memory, and is never full.
+        self._groups: list[_Group | TableRef] = [_Group(new_texts(), new_texts())]
+        # The details that were read for the command that is being applied, by account number.
+        self._prefetched: dict[int, Details] = {}
 
     def __len__(self) -> int:
-        return len(self._references)
+        return (len(self._groups) - 1) * self.group_accounts + len(self._last.references)
+
+    @property
+    def _last(self) -> _Group:
+        group = self._groups[-1]
+        assert isinstance(group, _Group)
+        return group
+
+    @property
+    def has_files(self) -> bool:
+        return isinstance(self._groups[0], TableRef)
+
+    # ---- single accounts
+
+    def is_in_file(self, row: int) -> bool:
+        return isinstance(self._groups[row // self.group_accounts], TableRef)
+
+    def of(self, row: int) -> Details:
+        number, place = divmod(row, self.group_accounts)
+        group = self._groups[number]
+        if isinstance(group, _Group):
+            return group.references[place], group.metadata[place]
+        return self._prefetched.get(row) or run_slices(self.read([row]))[0]
 
     def reference(self, row: int) -> str:
-        return self._references[row]
+        return self.of(row)[0]
 
     def metadata(self, row: int) -> str:
-        return self._metadata[row]
+        return self.of(row)[1]
 
-    def references_between(self, first: int, last: int) -> list[str]:
-        return texts_between(self._references, first, last)
+    def read(self, rows: Sequence[int]) -> Slices[list[Details]]:
+        """Return the details of these accounts. This yields only if some of them are in files."""
+        found: list[Details] = []
+        for first in range(0, len(rows), _READ_AT_ONCE):
+            if first and self.has_files:
+                yield
+            places = [divmod(row, self.group_accounts) for row in rows[first : first + _READ_AT_ONCE]]
+            groups = {number: self._groups[number] for number, _ in places}
+            wanted = {
+                (number, place // PAGE_ACCOUNTS): (group, place // PAGE_ACCOUNTS)
+                for number, place in places
+                if isinstance(group := groups[number], TableRef)
+            }
+            blocks = (yield from self._table_files.cached_blocks([*wanted.values()])) if wanted else []
+            pages = dict(zip(wanted, map(_page, blocks), strict=True))
+            for number, place in places:
+                if isinstance(group := groups[number], _Group):
+                    found.append((group.references[place], group.metadata[place]))
+                else:
+                    references, metadata = pages[number, place // PAGE_ACCOUNTS]
+                    found.append((references[place % PAGE_ACCOUNTS], metadata[place % PAGE_ACCOUNTS]))
+        return found
 
-    def metadata_between(self, first: int, last: int) -> list[str]:
-        return texts_between(self._metadata, first, last)
+    def prefetch(self, rows: Sequence[int]) -> Slices[None]:
+        """Keep these accounts' details in memory until `forget_prefetched`, so that `of` does not wait for them."""
+        self._prefetched = dict(zip(rows, (yield from self.read(rows)), strict=True))
+
+    def forget_prefetched(self) -> None:
+        self._prefetched = {}
+
+    # ---- ranges of accounts
+
+    def between(self, first: int, last: int) -> tuple[list[str], list[str]]:
+        """Return the references and the metadata of the accounts [first, last), as columns like `new_texts`."""
+        references, metadata = new_texts(), new_texts()
+        for group, start, end in self._pieces(first, last):
+            if isinstance(group, _Group):
+                references.extend(texts_between(group.references, start, end))
+                metadata.extend(texts_between(group.metadata, start, end))
+                continue
+            at = start - start % PAGE_ACCOUNTS
+            for page in map(_page, self._table_files.blocks(group, at // PAGE_ACCOUNTS, -(-end // PAGE_ACCOUNTS))):
+                references.extend(page[0][max(0, start - at) : end - at])
+                metadata.extend(page[1][max(0, start - at) : end - at])
+                at += PAGE_ACCOUNTS
+        return references, metadata
 
     def metadata_bytes(self, first: int, last: int) -> int:
         """Return the size of the metadata of the accounts [first, last) as UTF-8."""
-        return count_bytes(self._metadata, first, last)
+        return count_bytes(self.between(first, last)[1], 0, last - first)
+
+    def _pieces(self, first: int, last: int) -> Iterator[tuple[_Group | TableRef, int, int]]:
+        """Yield each group that has some of the accounts [first, last), and the range of their places in it."""
+        size = self.group_accounts
+        for number in range(first // size, -(-last // size)) if first < last else ():
+            yield self._groups[number], max(0, first - number * size), min(size, last - number * size)
+
+    # ---- new accounts
 
     def append(self, reference: str, metadata: str) -> None:
-        self._references.append(reference)
-        self._metadata.append(metadata)
-        if len(self._references) == LONG_ACCOUNTS:
-            reserve_pages((self._references, self._metadata))
+        group = self._last
+        group.references.append(reference)
+        group.metadata.append(metadata)
+        if len(group.references) == self.group_accounts:
+            self._groups.append(_Group(new_texts(), new_texts()))
 
     def extend(self, references: list[str], metadata: list[str]) -> None:
         """Append the details of several accounts. Raises ValueError if the two columns differ in length."""
         if len(references) != len(metadata):
             raise ValueError(f"found {len(references)} references, but the metadata of {len(metadata)} accounts")
-        if len(self) < LONG_ACCOUNTS <= len(self) + len(references):
-            reserve_pages((self._references, self._metadata))
-        self._references.extend(references)
-        self._metadata.extend(metadata)
+        first = 0
+        while first < len(references):
+            group = self._last
+            last = min(len(references), first + self.group_accounts - len(group.references))
+            group.references.extend(texts_between(references, first, last))
+            group.metadata.extend(texts_between(metadata, first, last))
+            if len(group.references) == self.group_accounts:
+                self._groups.append(_Group(new_texts(), new_texts()))
+            first = last
 
     def pop(self) -> None:
         """Remove the details of the newest account, whose linked chain has failed."""
-        self._references.pop()
-        self._metadata.pop()
+        if not self._last.references:
+            self._groups.pop()
+        self._last.references.pop()
+        self._last.metadata.pop()
+
+    # ---- files
+
+    def store(self, number: int) -> Generator[None, None, TableRef]:
+        """Move a full group from memory to a file unless it is there, and return the file. This changes no answer."""
+        group = self._groups[number]
+        if isinstance(group, _Group):
+            assert len(group.references) == self.group_accounts
+            group = yield from self._table_files.write("details", _pages(group))
+            self._table_files.keep(group)
+            self._groups[number] = group
+        return group
+
+    def add_stored(self, ref: TableRef) -> None:
+        """Append a group that is in a file. All earlier groups must be in files too."""
+        assert not self._last.references
+        self._table_files.keep(ref)
+        self._groups.insert(-1, ref)
+
+    @property
+    def _table_files(self) -> TableFiles:
+        assert self._files is not None
+        return self._files
+
+
+def _pages(group: _Group) -> Iterable[bytes]:
+    """Yield the blocks of a group's file. A block whose texts are all empty has no bytes, and so needs no read."""
+    for first in range(0, len(group.references), PAGE_ACCOUNTS):
+        last = min(first + PAGE_ACCOUNTS, len(group.references))
+        is_empty = not (count_bytes(group.references, first, last) or count_bytes(group.metadata, first, last))
+        yield b"" if is_empty else _encode([encodable_texts(texts, first, last) for texts in group])
+
+
+def _page(block: bytes) -> tuple[list[str], list[str]]:
+    return _decode(block) if block else _EMPTY_PAGE

@@ -24,6 +24,8 @@ from raftpay.ledger.tables.account_columns import SparseColumn, zeros
 # These are indexes into the columns of a view: the four balances, the limits and the guards, and then the stamps.
 _BALANCES: Final = range(4)
 _VALUES: Final = range(6)
+LIMITS: Final = 4
+GUARDS: Final = 5
 _STAMPS: Final = 6
 
 
@@ -94,6 +96,9 @@ class AccountsView:
         """Return only that column of `values` which has this index."""
         return self._read(accounts, (index,))[0]
 
+    def columns(self, indexes: Sequence[int], accounts: AccountNumbers) -> list["array[int]"]:
+        return self._read(accounts, indexes)
+
     def changed_since(self, number: int, first: int, last: int) -> "array[int]":
         """Return the accounts in [first, last) that were opened or changed between the view `number` and this one.
 
@@ -117,6 +122,11 @@ class AccountsView:
         for cells in found:
             cells.extend(zeros(cells.typecode, len(accounts) - len(known)))
         return found
+
+
+def set_cells(columns: list["array[int]"], span: range, accounts: "array[int]", values: list["array[int]"]) -> None:
+    """Store the values of `accounts` in columns that have a cell for each account of `span`."""
+    (native.applying.Selection if native.IS_COMPILED else Selection)(span).undo(columns, accounts, values, 0)
 
 
 def _cells_of(column: "array[int]", accounts: AccountNumbers) -> "array[int]":

@@ -18,7 +18,7 @@ from msgspec import Struct
 from raftpay.ledger.fields import decode_metadata, encode_metadata
 from raftpay.ledger.records import AccountRecord, AccountStatus
 from raftpay.ledger.row import new_texts
-from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns
+from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.tables.account_columns import (
     LONG_ACCOUNTS,
     SparseColumn,
@@ -34,7 +34,7 @@ from raftpay.ledger.tables.account_columns import (
     unpack_numbers,
     unpack_texts,
 )
-from raftpay.ledger.tables.account_details import AccountDetails
+from raftpay.ledger.tables.account_details import AccountDetails, Details
 from raftpay.ledger.tables.account_views import AccountsView, SavedValues
 from raftpay.ledger.types import Account, AccountFlag
 
@@ -249,19 +249,6 @@ class Accounts:
             raise ValueError(f"found {len(self)} stored accounts with {len(self.rows)} distinct ids")
         self.note_grown(first)
 
-    def overwrite(self, rows: AccountNumbers, values: Sequence["array[int]"]) -> None:
-        """Set these accounts' cells in the `mutable_columns`, and count the accounts as changed.
-
-        This is for loading: it saves nothing, so existing views show the new values too. Raises ValueError if an
-        account does not exist, or if a column has another length than `rows`.
-        """
-        if rows and not 0 <= min(rows) <= max(rows) < len(self):
-            raise ValueError(f"found values of the accounts {min(rows)} to {max(rows)}, but there are {len(self)}")
-        stamps = array("I", [self.view_number]) * len(rows)
-        for column, cells in zip(self._viewed_columns(), (*values, stamps), strict=True):
-            for row, cell in zip(rows, cells, strict=True):
-                column[row] = cell
-
     def first_limits_of(self, first: int, last: int) -> "array[int]":
         """Return the overdraft limits that the accounts [first, last) were opened with. Any thread may call this."""
         # The limits are read first, because a limit is entered in `first_limits` before it changes.
@@ -291,12 +278,15 @@ class Accounts:
             return "closed"
         return "frozen" if guards & FROZEN else "open"
 
-    def record(self, row: int) -> AccountRecord:
+    def record(self, row: int, details: Details | None = None) -> AccountRecord:
+        """Return the account as it is now. Without `details`, which `AccountDetails.read` gives, this may wait."""
+        reference, metadata = details or self.details.of(row)
+        changed = self.changed_metadata.get(row)
         return AccountRecord(
             id=self.ids[row],
             currency=self.currencies[row],
             code=self.codes[row],
-            reference=self.details.reference(row),
+            reference=reference,
             flags=self.flags[row],
             overdraft_limit=self.limits[row],
             status=self.status(row),
@@ -305,6 +295,6 @@ class Accounts:
             debits_posted=self.debits_posted[row],
             credits_pending=self.credits_pending[row],
             credits_posted=self.credits_posted[row],
-            metadata=decode_metadata(self.metadata_of(row)),
+            metadata=decode_metadata(metadata if changed is None else changed),
             by=self.callers[row],
         )

@@ -1,0 +1,278 @@
+"""Writes the accounts of a large ledger to table files, so that a snapshot costs only what has changed, and loads them.
+
+Each full group of accounts (tables/account_details.py) has three files. Two are written once: the columns that never
+change, and the details. The third is the *base* of the values that change. It has the balances at the snapshot's oldest
+segment boundary, from which the loader replays the rows, and the current limits, guards and metadata.
+
+A snapshot writes the values that have changed since the last one to a *change file*, which has a block for each group.
+
+1. A group gets a new base instead, if half of its accounts have changed.
+2. While the newest change file is smaller than 1/64 of all bases, the next snapshot replaces it by one with the changes
+   of both. Otherwise it is *closed*.
+3. For each byte of a file that is closed, two bytes of bases are rewritten, for the groups with the oldest changes.
+4. A change file is dropped when all its groups have newer bases.
+
+So the change files have about half the size of the bases at most, there are about 32 of them at most, and a change is
+written about three times in all.
+"""
+
+from array import array
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from msgspec import Struct, msgpack, structs
+
+from raftpay.ledger.sealed_history import AccountNumbers
+from raftpay.ledger.snapshot.messages import GroupFiles, ReplayedPart, in_parts
+from raftpay.ledger.table_files import TableFiles, TableRef
+from raftpay.ledger.tables.account_columns import SparseColumn, pack_numbers, unpack_numbers, zeros
+from raftpay.ledger.tables.account_views import GUARDS, LIMITS, AccountsView, set_cells
+from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
+
+_CHANGE_FILES_PER_BASES: Final = 64
+_REWRITTEN_PER_BYTE: Final = 2
+# A base of zeros has almost no bytes, but takes time. So every base counts as at least this large for each account.
+_BASE_BYTES_MIN: Final = 8
+
+
+class _Values(Struct, frozen=True, array_like=True):
+    """A block with values of some accounts of one group. A column that has only zeros is stored as empty bytes."""
+
+    # The accounts to which `balances` belong, and those to which `limits` and `guards` belong. None means all.
+    paid: bytes | None = b""
+    balances: tuple[bytes, bytes, bytes, bytes] = (b"", b"", b"", b"")
+    edited: bytes | None = b""
+    limits: bytes = b""
+    guards: bytes = b""
+    first_limits: list[tuple[int, int]] = []
+    metadata: list[tuple[int, str]] = []
+
+
+_encode: Final = msgpack.Encoder().encode
+_decode_values: Final = msgpack.Decoder(_Values).decode
+_decode_columns: Final = msgpack.Decoder(PackedAccounts).decode
+
+
+class Moment(NamedTuple):
+    """What is remembered of a snapshot to find the later changes: the numbers of its two views, and its metadata."""
+
+    opening: int
+    now: int
+    metadata: SparseColumn[str]
+
+    @classmethod
+    def of(cls, opening: AccountsView, now: AccountsView) -> "Moment":
+        return cls(opening.number, now.number, now.changed_metadata)
+
+
+@dataclass(frozen=True, slots=True)
+class AccountLayout:
+    """The files in which one snapshot has its full groups of accounts."""
+
+    groups: Sequence[GroupFiles] = ()
+    # The change files, by a serial number that rises with each.
+    changes: Mapping[int, TableRef] = field(default_factory=dict)
+    # The serial number of the change file that is not closed yet, or 0.
+    open_serial: int = 0
+    moment: Moment | None = None
+    # For each group, the moment since which that file has its changes. It is empty after a load, which closes the file.
+    starts: Sequence[Moment] = ()
+
+    @property
+    def refs(self) -> list[TableRef]:
+        own = (ref for group in self.groups for ref in (group.columns, group.details, group.base))
+        return [*own, *self.changes.values()]
+
+
+class _Changed(NamedTuple):
+    """The accounts of one group whose opening balances, or whose other values, may have changed since `start`."""
+
+    paid: "array[int]"
+    edited: "array[int]"
+    start: Moment
+
+
+class AccountFileWriter:
+    """Writes the files for one snapshot. `opening` is the view at its oldest segment boundary."""
+
+    def __init__(self, files: TableFiles, accounts: Accounts, opening: AccountsView, now: AccountsView) -> None:
+        self._files, self._accounts, self._opening, self._now = files, accounts, opening, now
+        self._size = accounts.details.group_accounts
+
+    def write(self, old: AccountLayout) -> Generator[None, None, AccountLayout]:
+        """Write what the files of `old` lack, and replace those that are lost. Return the new layout."""
+        intact, moment = self._files.intact_digests(), Moment.of(self._opening, self._now)
+        known, starts, due = self._continued(old)
+        serial = max(old.changes, default=0) + 1
+        groups, changed = list[GroupFiles](), dict[int, _Changed]()
+        for number in range(len(self._now) // self._size):
+            group = known[number] if number < len(known) else None
+            if group is not None and group.columns.digest in intact:
+                columns = group.columns
+            else:
+                rows = self._rows(number)
+                columns = yield from self._files.write("accounts", [_encode(self._accounts.packed(rows[0], rows.stop))])
+            details = yield from self._accounts.details.store(number)
+            needed = [] if group is None else [group.base, *map(old.changes.__getitem__, group.changes)]
+            if group is not None and number not in due and all(ref.digest in intact for ref in needed):
+                found = self._changed(number, starts[number])
+                if 2 * max(len(found.paid), len(found.edited)) < self._size:
+                    changed[number] = found
+                    serials = (*group.changes, serial) if found.paid or found.edited else group.changes
+                    groups.append(GroupFiles(columns, details, group.base, serials))
+                    yield
+                    continue
+            base = yield from self._files.write("balances", self._base(number))
+            groups.append(GroupFiles(columns, details, base, ()))
+        used = sorted({one for group in groups for one in group.changes})
+        changes = {one: old.changes[one] for one in used if one != serial}
+        if serial in used:
+            changes[serial] = yield from self._files.write("changes", self._changes(changed))
+        starts = [changed[number].start if number in changed else moment for number in range(len(groups))]
+        return AccountLayout(groups, changes, serial if serial in used else 0, moment, starts)
+
+    def _continued(self, old: AccountLayout) -> tuple[Sequence[GroupFiles], Sequence[Moment], set[int]]:
+        """Replace or close the newest change file.
+
+        Returns the groups to build on, the moment that each of them has reached, and those that are due for a new base.
+        """
+        starts = [] if old.moment is None else [old.moment] * len(old.groups)
+        if not old.open_serial:
+            return old.groups, starts, set()
+        costs = [max(group.base.size_bytes, _BASE_BYTES_MIN * self._size) for group in old.groups]
+        closed_bytes_min = max(sum(costs) // _CHANGE_FILES_PER_BASES, min(costs) // _REWRITTEN_PER_BYTE)
+        size_bytes = old.changes[old.open_serial].size_bytes
+        if old.starts and size_bytes < closed_bytes_min:
+            earlier = (tuple(one for one in group.changes if one != old.open_serial) for group in old.groups)
+            groups = [structs.replace(group, changes=own) for group, own in zip(old.groups, earlier, strict=True)]
+            return groups, old.starts, set()
+        owed_bytes, due = _REWRITTEN_PER_BYTE * max(size_bytes, closed_bytes_min), set[int]()
+        for _, number in sorted((group.changes[0], number) for number, group in enumerate(old.groups) if group.changes):
+            if owed_bytes <= 0:
+                break
+            owed_bytes -= costs[number]
+            due.add(number)
+        return old.groups, starts, due
+
+    def _rows(self, number: int) -> range:
+        return range(number * self._size, (number + 1) * self._size)
+
+    def _changed(self, number: int, start: Moment) -> _Changed:
+        rows, paid = self._rows(number), array("i")
+        if self._opening.number != start.opening and rows.start < len(self._opening):
+            paid = self._opening.changed_since(start.opening, rows.start, rows.stop)
+        return _Changed(paid, self._now.changed_since(start.now, rows.start, rows.stop), start)
+
+    def _base(self, number: int) -> Iterator[bytes]:
+        rows = self._rows(number)
+        first_limits = [*self._now.first_limits.items(rows.start, rows.stop)]
+        yield _encode(self._values(rows, rows, first_limits, []))
+        for pairs in in_parts(self._now.changed_metadata.items(rows.start, rows.stop)):
+            yield _encode(_Values(metadata=pairs))
+
+    def _changes(self, changed: Mapping[int, _Changed]) -> Iterator[bytes]:
+        limits, texts = self._now.first_limits, self._now.changed_metadata
+        has_limits, has_texts = bool(limits), bool(texts)
+        for number in range(max(changed) + 1):
+            if number not in changed or not (changed[number].paid or changed[number].edited):
+                yield b""
+                continue
+            paid, edited, start = changed[number]
+            first_limits = [(row, one) for row in edited if (one := limits.get(row)) is not None] if has_limits else []
+            metadata = [
+                (row, text)
+                for row in (edited if has_texts else ())
+                if (text := texts.get(row)) is not None and text != start.metadata.get(row)
+            ]
+            yield _encode(self._values(paid, edited, first_limits, metadata))
+
+    def _values(
+        self,
+        paid: AccountNumbers,
+        edited: AccountNumbers,
+        first_limits: list[tuple[int, int]],
+        metadata: list[tuple[int, str]],
+    ) -> _Values:
+        balances = (b"",) * 4 if not paid else map(_packed_unless_zero, self._opening.balances(paid))
+        limits, guards = map(_packed_unless_zero, self._now.columns((LIMITS, GUARDS), edited))
+        one, two, three, four = balances
+        return _Values(
+            _packed_rows(paid), (one, two, three, four), _packed_rows(edited), limits, guards, first_limits, metadata
+        )
+
+    def replayed(self, number: int) -> ReplayedPart:
+        """Return what lets the loader check the balances to which the snapshot's rows lead in one group."""
+        rows = self._rows(number)
+        changed = self._now.changed_since(self._opening.number, rows.start, rows.stop)
+        checked = changed if 2 * len(changed) < len(rows) else rows
+        return ReplayedPart(number, _packed_rows(checked), _hash_balances(self._now, checked))
+
+
+def load_group(files: TableFiles, accounts: Accounts, group: GroupFiles, changes: Mapping[int, TableRef]) -> None:
+    """Append the accounts of a group, with their opening balances. Raises ValueError if the files do not fit."""
+    size = accounts.details.group_accounts
+    rows, number = range(len(accounts), len(accounts) + size), len(accounts) // size
+    if not all(serial in changes for serial in group.changes):
+        raise ValueError("a group of accounts needs a change file that the snapshot does not name")
+    columns = [zeros(column.typecode, size) for column in accounts.mutable_columns()]
+    blocks = [*files.blocks(group.base)]
+    for serial in group.changes:
+        blocks += files.blocks(changes[serial], number, number + 1)
+    for values in map(_decode_values, blocks):
+        _set(columns, range(4), rows, values.paid, values.balances)
+        _set(columns, (LIMITS, GUARDS), rows, values.edited, (values.limits, values.guards))
+        accounts.first_limits.update(values.first_limits)
+        accounts.changed_metadata.update(values.metadata)
+    accounts.extend_packed(_decode_columns(b"".join(files.blocks(group.columns))), columns)
+    accounts.details.add_stored(group.details)
+
+
+def follows_from_rows(view: AccountsView, group_accounts: int, part: ReplayedPart) -> bool:
+    """Return whether the loaded balances of a group are those that the writer of the snapshot had."""
+    rows = range(part.group * group_accounts, (part.group + 1) * group_accounts)
+    return _hash_balances(view, _unpacked_rows(part.accounts, rows)) == part.digest
+
+
+def _set(
+    columns: list["array[int]"], indexes: Sequence[int], rows: range, chosen: bytes | None, packed: Sequence[bytes]
+) -> None:
+    """Store the packed values of the chosen accounts in those columns of a group that have these indexes."""
+    if not (some := _unpacked_rows(chosen, rows)):
+        return
+    found = [_unpacked(columns[index].typecode, data, len(some)) for index, data in zip(indexes, packed, strict=True)]
+    if isinstance(some, range):
+        for index, cells in zip(indexes, found, strict=True):
+            columns[index] = cells
+    else:
+        set_cells([columns[index] for index in indexes], rows, some, found)
+
+
+def _hash_balances(view: AccountsView, rows: AccountNumbers) -> bytes:
+    return sha256(b"".join(map(pack_numbers, view.balances(rows)))).digest() if rows else b""
+
+
+def _packed_rows(rows: AccountNumbers) -> bytes | None:
+    return None if isinstance(rows, range) else pack_numbers(rows)
+
+
+def _unpacked_rows(packed: bytes | None, group: range) -> AccountNumbers:
+    if packed is None:
+        return group
+    rows = unpack_numbers("i", packed)
+    if rows and not (rows[0] in group and rows[-1] in group):
+        raise ValueError(f"found values of the accounts {rows[0]} to {rows[-1]} in the group from {group.start} on")
+    return rows
+
+
+def _packed_unless_zero(cells: "array[int]") -> bytes:
+    packed = pack_numbers(cells)
+    return b"" if packed == bytes(len(packed)) else packed
+
+
+def _unpacked(typecode: str, packed: bytes, count: int) -> "array[int]":
+    cells = unpack_numbers(typecode, packed) if packed else zeros(typecode, count)
+    if len(cells) != count:
+        raise ValueError(f"found {len(cells)} values for {count} accounts")
+    return cells

@@ -1,0 +1,170 @@
+"""Writes old open holds to table files, so that a snapshot need not repeat a million of them, and loads them.
+
+A file has the retained holds (tables/holds.py) of a range of rows that were open when it was written. A snapshot has
+one bit for each, which says whether it is still open.
+
+1. Holds get a file once there are enough of them. The snapshot itself has the newer ones.
+2. A file is rewritten once half of its holds have ended. If few are left, they join those of the next file.
+
+So the files have at most twice as many holds as are open, and rewriting costs about as much as writing.
+"""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Generator, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec import Struct, msgpack
+
+from raftpay.ledger.row import COLUMNS, TEXT, RowColumns, columns_of, selected
+from raftpay.ledger.snapshot.messages import HoldsFile
+from raftpay.ledger.table_files import TableFiles, TableRef
+from raftpay.ledger.tables.account_columns import pack_numbers, pack_texts, unpack_numbers, unpack_texts
+from raftpay.ledger.tables.holds import PENDING_OPEN, PendingTable, RetainedPart
+
+# A new file has a quarter as many holds as a group has accounts. A rewritten one has at least a quarter of that.
+_SHRINKING: Final = 4
+_IS_OPEN: Final = bytes(status == PENDING_OPEN for status in range(256))
+_TO_DIGITS: Final = bytes.maketrans(b"\0\1", b"01")
+_FROM_DIGITS: Final = bytes.maketrans(b"01", b"\0\1")
+
+
+class _PackedHolds(Struct, frozen=True, array_like=True):
+    """A block of a file: the row numbers of some holds, and their columns. A column of texts has two items."""
+
+    rows: bytes
+    columns: Sequence[tuple[bytes, ...]]
+
+
+_encode: Final = msgpack.Encoder().encode
+_decode: Final = msgpack.Decoder(_PackedHolds).decode
+
+
+class StoredHolds(NamedTuple):
+    """A file of holds, as one snapshot has it."""
+
+    ref: TableRef
+    # The number of each hold in the file, and a byte for each that is 1 if it is open.
+    slots: "array[int]"
+    are_open: bytes
+
+    @property
+    def message(self) -> HoldsFile:
+        bits = int(self.are_open.translate(_TO_DIGITS), 2)
+        return HoldsFile(self.ref, len(self.slots), bits.to_bytes(-(-len(self.slots) // 8)))
+
+
+# A part of the retained holds, and a byte for each of its holds that is 1 if the hold is chosen.
+_Chosen = tuple[RetainedPart, bytearray]
+
+
+class HoldFileWriter:
+    """Writes the files for one snapshot, whose retained holds and statuses are given."""
+
+    def __init__(
+        self, files: TableFiles, parts: Sequence[RetainedPart], pendings: PendingTable, group_accounts: int
+    ) -> None:
+        self._files, self._parts, self._pendings = files, parts, pendings
+        self._size = max(1, group_accounts // _SHRINKING)
+
+    def write(self, old: Sequence[StoredHolds]) -> Generator[None, None, list[StoredHolds]]:
+        """Write what the files `old` lack, and replace those that are lost or half ended. Return the new files."""
+        intact, stored = self._files.intact_digests(), list[StoredHolds]()
+        # The holds from number `first` on are in none of the files in `stored`. `loose` counts the open ones so far.
+        first = loose = 0
+        for file in map(self._updated, old):
+            yield
+            count = file.are_open.count(1)
+            if 2 * count <= len(file.slots) or file.ref.digest not in intact or 0 < loose * _SHRINKING < self._size:
+                loose += count
+                continue
+            if loose:
+                *full, rest = self._batches(first, file.slots[0])
+                for batch in (*full[:-1], [*(full[-1] if full else ()), *rest]):
+                    stored.append((yield from self._write(batch)))
+            stored.append(file)
+            first, loose = file.slots[-1] + 1, 0
+        for batch in self._batches(first, self._pendings.slots[-1])[:-1]:
+            stored.append((yield from self._write(batch)))
+        return stored
+
+    def _updated(self, file: StoredHolds) -> StoredHolds:
+        slots, statuses = self._pendings.slots, self._pendings.statuses
+        start, end = bisect_left(slots, file.slots[0]), bisect_right(slots, file.slots[-1])
+        are_open = statuses[start:end].tobytes().translate(_IS_OPEN)
+        if slots[start:end] != file.slots:
+            # Memory has other ended holds than the file. No hold opens again, so an equal count means no change.
+            if are_open.count(1) == file.are_open.count(1):
+                return file
+            are_open = bytes(map(set(selected(slots[start:end], are_open)).__contains__, file.slots))
+        return file._replace(are_open=are_open)
+
+    def _batches(self, first: int, end: int) -> list[list[_Chosen]]:
+        """Divide the open holds numbered [first, end) into batches that fill a file, and a last one that does not."""
+        batches, count = [list[_Chosen]()], 0
+        for part, is_chosen in open_holds_between(self._parts, self._pendings, first, end):
+            batches[-1].append((part, is_chosen))
+            count += is_chosen.count(1)
+            if count >= self._size:
+                batches.append([])
+                count = 0
+        return batches
+
+    def _write(self, batch: Sequence[_Chosen]) -> Generator[None, None, StoredHolds]:
+        slots = array("q")
+
+        def blocks() -> Iterator[bytes]:
+            for part, is_chosen in batch:
+                kept = part.only(is_chosen)
+                slots.extend(kept.cells.links)
+                cells = kept.cells.all[: len(columns_of(kept.cells.version))]
+                columns = [(pack_numbers(one),) if isinstance(one, array) else pack_texts(one) for one in cells]
+                yield _encode(_PackedHolds(pack_numbers(kept.rows), columns))
+
+        ref = yield from self._files.write("holds", blocks())
+        return StoredHolds(ref, slots, b"\1" * len(slots))
+
+
+def open_holds_between(
+    parts: Sequence[RetainedPart], pendings: PendingTable, first: int, end: int
+) -> Iterator[_Chosen]:
+    """Yield each part that has open holds numbered [first, end), and a byte for each of its holds that marks those."""
+    for part in parts[bisect_left(parts, first, key=lambda part: part.cells.links[-1]) :]:
+        start, stop = bisect_left(part.cells.links, first), bisect_left(part.cells.links, end)
+        if not stop:
+            return
+        is_chosen = pendings.open_among(part.cells)
+        is_chosen[:start], is_chosen[stop:] = bytes(start), bytes(len(part) - stop)
+        if 1 in is_chosen:
+            yield part, is_chosen
+
+
+def load_holds(files: TableFiles, file: HoldsFile) -> tuple[StoredHolds, list[RetainedPart]]:
+    """Return a file as the next snapshot needs it, and its open holds. Raises ValueError if it does not fit."""
+    are_open = f"{int.from_bytes(file.open_bits):0{file.count}b}".encode().translate(_FROM_DIGITS)
+    parts = [_unpacked(_decode(block)) for block in files.blocks(file.ref)]
+    if not len(are_open) == file.count == sum(map(len, parts)):
+        raise ValueError(f"a file has {sum(map(len, parts))} holds, expected {len(are_open)}")
+    slots, kept = array("q"), list[RetainedPart]()
+    for part in parts:
+        own = are_open[len(slots) : len(slots) + len(part)]
+        slots.extend(part.cells.links)
+        if 1 in own:
+            kept.append(part.only(own) if 0 in own else part)
+    return StoredHolds(file.ref, slots, are_open), kept
+
+
+def _unpacked(packed: _PackedHolds) -> RetainedPart:
+    rows, cells = unpack_numbers("q", packed.rows), RowColumns()
+    if len(packed.columns) > len(COLUMNS):
+        raise ValueError(f"stored holds have {len(packed.columns)} columns, expected at most {len(COLUMNS)}")
+    for column, items in zip(COLUMNS, packed.columns, strict=False):
+        if len(items) != (2 if column.type == TEXT else 1):
+            raise ValueError(f"the column {column.plural} of stored holds has another type")
+        setattr(
+            cells, column.plural, unpack_texts(*items) if column.type == TEXT else unpack_numbers(column.type, *items)
+        )
+    cells.pad()
+    if any(len(column) != len(rows) for column in cells.all):
+        raise ValueError("the columns of stored holds differ in length")
+    return RetainedPart(rows, cells)

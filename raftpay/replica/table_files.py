@@ -1,0 +1,79 @@
+"""Gives the ledger its table files (ledger/table_files.py), from a data directory and through the node's read cache."""
+
+from collections import OrderedDict
+from collections.abc import Container, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from raftpay.errors import DamagedFileError
+from raftpay.history.index.read_cache import ReadCache
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.table_files import TableKind, TableRef
+from raftpay.storage.disk import PAGE_BYTES, RealFile
+from raftpay.storage.snapshots import StateFile
+from raftpay.storage.table_files import TableFolder, TableReader, digest_in, table_name
+
+# At most this many files stay open, which is enough for 33 million accounts. Each takes 48 KiB for its index.
+_OPEN_MAX: Final = 512
+
+
+def state_file_of(ref: TableRef) -> StateFile:
+    return StateFile(table_name(ref.kind, ref.digest), ref.size_bytes, ref.digest)
+
+
+class StoredTables:
+    """Implements `TableFiles` for one data directory."""
+
+    def __init__(self, folder: TableFolder, cache: ReadCache) -> None:
+        self._folder, self._cache = folder, cache
+        # The files that `cached_blocks` has open, by digest. Only the holder of the cache's lock may use them.
+        self._readers: OrderedDict[bytes, TableReader] = OrderedDict()
+
+    def write(self, kind: TableKind, blocks: Iterable[bytes]) -> Generator[None, None, TableRef]:
+        return TableRef(kind, *(yield from self._folder.write(kind, blocks)))
+
+    def intact_digests(self) -> Container[bytes]:
+        return {digest_in(name) for name in self._folder.names() if name not in self._folder.damaged}
+
+    def keep(self, ref: TableRef) -> None:
+        self._folder.in_use.add(table_name(ref.kind, ref.digest))
+
+    def blocks(self, ref: TableRef, first: int = 0, last: int | None = None) -> Iterator[bytes]:
+        with closing(self._open(ref)) as reader:
+            yield from reader.blocks(first, reader.count if last is None else last)
+
+    def cached_blocks(self, wanted: Sequence[tuple[TableRef, int]]) -> Slices[list[bytes]]:
+        return self._cache.do(lambda: [self._cached_block(ref, number) for ref, number in wanted])
+
+    def close(self) -> None:
+        while self._readers:
+            self._readers.popitem()[1].close()
+
+    def _open(self, ref: TableRef) -> TableReader:
+        return self._folder.open(table_name(ref.kind, ref.digest), ref.size_bytes, ref.checksum)
+
+    def _cached_block(self, ref: TableRef, number: int) -> bytes:
+        try:
+            return self._read(ref, number)
+        except DamagedFileError:
+            # The file may have been repaired since it was opened. If not, the thread that runs the job reports it.
+            self._cache.before_waiting()
+            if ref.digest not in self._readers:
+                raise
+            self._readers.pop(ref.digest).close()
+            return self._read(ref, number)
+
+    def _read(self, ref: TableRef, number: int) -> bytes:
+        reader = self._readers.get(ref.digest)
+        if reader is None:
+            self._cache.before_waiting()
+            reader = self._readers[ref.digest] = self._open(ref)
+            if isinstance(reader.file, RealFile):
+                reader.file.expect_random_reads()
+            if len(self._readers) > _OPEN_MAX:
+                self._readers.popitem(last=False)[1].close()
+        self._readers.move_to_end(ref.digest)
+        read = partial(reader.block, pread=partial(self._cache.pread, reader.file))
+        # The cache counts each entry as one page, so larger blocks are left to the kernel's cache.
+        return self._cache.page(ref.digest, number, read) if 0 < reader.size_of(number) <= PAGE_BYTES else read(number)

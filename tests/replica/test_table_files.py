@@ -1,0 +1,328 @@
+"""A ledger whose accounts and holds are in table files behaves like one without, and its snapshots write little."""
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+import pytest
+from msgspec import structs
+
+from raftpay.errors import CorruptionError, DamagedFileError
+from raftpay.history.archive import Archive
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.lab.sim.plain_store import PlainStore
+from raftpay.ledger import Account, CreateAccountResult, Ledger, Results, Transfer, TransferFlag
+from raftpay.ledger.records import AccountsQuery
+from raftpay.ledger.slices import DiskJob, run_slices
+from raftpay.ledger.snapshot.messages import read_ledger_snapshot
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import (
+    COMMAND_VERSION,
+    Command,
+    CreateAccounts,
+    CreateTransfers,
+    Operate,
+    OperatorAction,
+    Request,
+    UpdateAccount,
+)
+from raftpay.raft.snapshots import write_snapshot
+from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.journal import JournalOptions
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, StateFile
+
+SIZES = WindowSizes(block_entries=8, segment_entries=32, group_accounts=20)
+JOURNAL = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id="pay-1")
+QUERIES = (
+    AccountsQuery(limit=50),
+    AccountsQuery(reference=""),
+    AccountsQuery(reference="réf 21"),
+    AccountsQuery(metadata={"n": "1"}, limit=2),
+    AccountsQuery(prefix="a0003", status="open"),
+)
+
+
+class Node:
+    """A replica on a simulated disk, and a ledger without any files that gets the same commands."""
+
+    def __init__(self, sizes: WindowSizes = SIZES, version: int = COMMAND_VERSION) -> None:
+        self.disk, self.sizes, self.version, self.index = SimDisk(), sizes, version, 1
+        self.plain, self.replica = Ledger(sizes=sizes), self._open()
+
+    def _open(self) -> Replica:
+        parts = ReplicaParts(archive=partial(Archive.open, store=PlainStore()))
+        return Replica.open(self.disk, ReplicaOptions(JOURNAL, sizes=self.sizes), parts)
+
+    def restart(self) -> None:
+        self.replica.close()
+        self.disk.crash()
+        self.replica = self._open()
+
+    def apply(self, *requests: Request) -> list[Results]:
+        command, ledger = Command(self.plain.time + 1000, list(requests)), self.replica.ledger
+        results = ledger.apply(command, version=self.version)
+        assert results == self.plain.apply(command, version=self.version)
+        for segment in ledger.segments():
+            run_steps(self.replica.archive.seal(segment.rows()))
+            ledger.drop_before(segment.number + 1)
+        return results
+
+    def open_accounts(self, count: int) -> None:
+        first = self.plain.account_count
+        self.apply(CreateAccounts([account(number) for number in range(first, first + count)]))
+
+    def snapshot(self, meanwhile: Callable[[], object] = lambda: None) -> SnapshotInfo:
+        """Take a snapshot as a node does. `meanwhile` is called after each step of the writing."""
+        store, written, snapshot = self.replica.snapshots, SnapshotResult(), self.replica.machine.snapshot()
+        self.index += 1
+        for _ in write_snapshot(store, SnapshotHeader(store.cluster, self.index, 1, b"", []), snapshot, written):
+            meanwhile()
+        snapshot.note_stored()
+        assert written.info is not None
+        store.forget(store.adopt(written.info))
+        run_steps(store.sweep())
+        return written.info
+
+    def check_same(self) -> None:
+        ledger, ids = self.replica.ledger, list(self.plain.account_ids)
+        assert ledger.state_digest() == self.plain.state_digest()
+        assert ledger.lookup_accounts(ids) == self.plain.lookup_accounts(ids)
+        for query in QUERIES:
+            assert ledger.list_accounts(query) == self.plain.list_accounts(query)
+        assert ledger.due(2**62) == self.plain.due(2**62)
+
+
+def name_of(number: int) -> str:
+    return f"a{number:05d}"
+
+
+def account(number: int) -> Account:
+    """Some runs of accounts have no details, so that some blocks of a file are empty."""
+    if number // 16 % 5 == 3:
+        return Account(name_of(number), "EUR")
+    return Account(
+        name_of(number), "EUR", reference=f"réf {number}", metadata={"n": str(number), "pad": "x" * (number % 300)}
+    )
+
+
+def payments(dice: random.Random, accounts: int, count: int, flags: int = 0) -> CreateTransfers:
+    pairs = (map(name_of, dice.sample(range(accounts), 2)) for _ in range(count))
+    return CreateTransfers(
+        [
+            Transfer(
+                f"t{dice.getrandbits(60)}", *pair, dice.randint(1, 99), flags=flags, timeout_s=9999 if flags else 0
+            )
+            for pair in pairs
+        ]
+    )
+
+
+def void(hold_ids: Sequence[str]) -> CreateTransfers:
+    flags = int(TransferFlag.VOID_PENDING)
+    return CreateTransfers([Transfer(f"v-{id_}", "", "", None, flags=flags, target_id=id_) for id_ in hold_ids])
+
+
+def random_command(node: Node, dice: random.Random) -> None:
+    count, holds = node.plain.account_count, node.plain.due(2**62)
+    some = dice.randrange(count)
+    requests: list[Request] = [
+        payments(dice, count, dice.choice([1, 3, 20])),
+        payments(dice, count, dice.choice([1, 12]), int(TransferFlag.PENDING)),
+        void(dice.sample(holds, min(len(holds), dice.choice([1, 9])))),
+        CreateAccounts([account(number) for number in range(count - 1, count + dice.choice([0, 2, 7]))]),
+        CreateAccounts([structs.replace(account(some), reference="another"), account(some)]),
+        UpdateAccount(name_of(some), {"n": dice.choice([None, "1", "2"])}),
+        Operate(dice.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE]), name_of(some)),
+        Operate(OperatorAction.SET_OVERDRAFT_LIMIT, name_of(some), dice.randrange(3)),
+    ]
+    node.apply(dice.choice(requests))
+
+
+def files_of(info: SnapshotInfo, kind: str = "") -> list[StateFile]:
+    return [file for file in info.header.table_files if file.name.endswith(kind)]
+
+
+def size_of(files: Sequence[StateFile] | set[StateFile]) -> int:
+    return sum(file.size_bytes for file in files)
+
+
+def version_of(node: Node, info: SnapshotInfo) -> int:
+    return read_ledger_snapshot(node.replica.snapshots.chunks(info))[0].version
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_every_snapshot_loads_as_the_ledger_was_whatever_happened_while_it_was_written(seed: int) -> None:
+    dice = random.Random(seed)
+    node, kinds = Node(structs.replace(SIZES, group_accounts=dice.choice([20, 32, 7]))), set[str]()
+    node.open_accounts(70)
+    node.apply(payments(dice, 70, 30, int(TransferFlag.PENDING)))
+    for _ in range(25):
+        for _ in range(dice.choice([1, 2, 12])):
+            random_command(node, dice)
+        digest, restarts = node.plain.state_digest(), dice.random() < 0.2
+        info = node.snapshot(lambda: restarts or dice.random() > 0.05 or random_command(node, dice))  # noqa: B023
+        kinds.update(file.name.rpartition(".")[2] for file in files_of(info))
+        loaded = node._open()
+        assert loaded.ledger.state_digest() == digest
+        loaded.close()
+        if restarts:
+            node.restart()
+        node.check_same()
+    assert kinds == {"accounts", "details", "balances", "changes", "holds"}
+
+
+def test_a_small_ledger_and_a_pinned_one_have_no_files_and_keep_their_format() -> None:
+    small, pinned = Node(), Node(version=5)
+    small.open_accounts(19)
+    pinned.open_accounts(50)
+
+    for node in (small, pinned):
+        assert not node.replica.ledger.has_accounts_to_store()
+        assert version_of(node, node.snapshot()) == 5
+        assert "tables" not in node.disk.list()
+
+    pinned.restart()
+    pinned.version = 6
+    pinned.apply()
+    assert pinned.replica.ledger.has_accounts_to_store()
+    assert version_of(pinned, pinned.snapshot()) == 7
+    assert (pinned.replica.ledger.has_accounts_to_store(), pinned.replica.ledger.version_min) == (False, 6)
+    pinned.restart()
+    pinned.check_same()
+
+
+def test_the_permanent_files_are_the_same_on_every_node_and_with_or_without_a_compiler() -> None:
+    often, once = Node(), Node()
+    for _ in range(5):
+        often.open_accounts(9)
+        once.open_accounts(9)
+        info = often.snapshot()
+
+    permanent = [*files_of(info, "accounts"), *files_of(info, "details")]
+
+    assert set(permanent) <= set(files_of(once.snapshot()))
+    assert [file.digest.hex()[:8] for file in permanent] == []
+
+
+def steady_snapshots(node: Node, accounts: int, rounds: int) -> Iterator[tuple[SnapshotInfo, int]]:
+    """Yield a snapshot after every 40 payments, and the size of the table files that it has added."""
+    dice, known = random.Random(1), set(files_of(node.snapshot()))
+    for _ in range(rounds):
+        node.apply(payments(dice, accounts, 40))
+        files = set(files_of(info := node.snapshot()))
+        yield info, size_of(files - known)
+        known = files
+
+
+@pytest.mark.medium
+def test_snapshots_write_and_carry_a_bounded_amount_for_each_change() -> None:
+    node = Node(WindowSizes(16, 32, group_accounts=250))
+    node.open_accounts(4000)
+
+    found = list(steady_snapshots(node, 4000, 120))[20:]
+
+    # Forty payments change 80 accounts. A base has 16 bytes for an account here, and a change about 30.
+    assert max(added for _, added in found) < 6 * 80 * 30
+    assert max(size_of(files_of(info, "changes")) / size_of(files_of(info, "balances")) for info, _ in found) < 0.7
+    assert len(node.replica.snapshots.tables.names()) < 2 * len(files_of(found[-1][0]))
+    node.restart()
+    node.check_same()
+
+
+def test_busy_accounts_and_restarts_do_not_pile_up_files_or_rewrite_idle_groups() -> None:
+    node = Node(WindowSizes(16, 32, group_accounts=200))
+    node.open_accounts(1000)
+    node.apply(UpdateAccount(name_of(900), {"long": "x" * 400}))
+    for number, (info, _) in enumerate(steady_snapshots(node, 4, 30)):
+        if number == 5:
+            idle = files_of(info, "balances")[-1]
+        if number % 3 == 2:
+            node.restart()
+
+    assert len(files_of(info, "changes")) <= 2
+    assert idle in files_of(info)
+
+
+@pytest.mark.medium
+def test_old_holds_are_written_once_and_again_when_half_have_ended() -> None:
+    node, dice = Node(WindowSizes(100, 400, group_accounts=2000)), random.Random(0)
+    node.open_accounts(2)
+    for _ in range(30):
+        node.apply(payments(dice, 2, 100, int(TransferFlag.PENDING)))
+    first, holds = files_of(node.snapshot()), node.plain.due(2**62)
+
+    node.apply(void(holds[:2500:3]))
+    assert len(first) == 5
+    assert set(first) <= set(files_of(node.snapshot()))
+    node.restart()
+    node.apply(void(holds[1:500:3]))
+    assert set(first) - set(files_of(node.snapshot())) == {first[0]}
+    node.restart()
+    node.check_same()
+
+
+def test_a_lookup_reads_one_block_and_a_prepared_command_reads_nothing() -> None:
+    node = Node(WindowSizes(group_accounts=64))
+    node.open_accounts(4096)
+    node.snapshot()
+    node.restart()
+    ledger = node.replica.ledger
+    command = Command(ledger.time + 1, [CreateAccounts([account(100)]), UpdateAccount(name_of(200), {"a": "b"})])
+
+    jobs = [[type(step) for step in ledger.queries.account_details([name_of(n)])] for n in (1, 2, 50, 17)]
+    run_slices(ledger.prepare(command))
+    for name in node.replica.snapshots.tables.names():
+        node.disk.fail_sectors(name, 0, node.disk.open(name).size())
+    node.replica.archive.read_cache._pages.clear()
+
+    assert jobs == [[DiskJob], [], [], [DiskJob]]
+    assert ledger.apply(command)[0].results == [CreateAccountResult.EXISTS]
+
+
+def test_damaged_details_give_an_error_and_never_a_wrong_answer() -> None:
+    node = Node()
+    node.open_accounts(45)
+    first, _ = files_of(node.snapshot(), "details")
+    node.disk.flip_bit(first.name, 10, 0)
+
+    with pytest.raises(DamagedFileError, match=first.name):
+        node.replica.ledger.lookup_accounts([name_of(1)])
+
+    assert node.replica.ledger.lookup_accounts([name_of(17)]) == node.plain.lookup_accounts([name_of(17)])
+
+
+@pytest.mark.parametrize("kind", ["accounts", "balances", "changes", "holds"])
+def test_a_damaged_file_prevents_a_start_until_a_snapshot_has_replaced_it_from_memory(kind: str) -> None:
+    node, dice = Node(), random.Random(0)
+    node.open_accounts(45)
+    for _ in range(9):
+        node.apply(payments(dice, 45, 8, int(TransferFlag.PENDING)))
+    node.snapshot()
+    node.restart()
+    node.apply(UpdateAccount(name_of(1), {"a": "b"}))
+    node.snapshot()
+    node.restart()
+    newest = node.replica.snapshots.newest
+    assert newest is not None
+    name = files_of(newest, kind)[0].name
+    node.disk.flip_bit(name, 5, 0)
+
+    with pytest.raises(CorruptionError, match=name):
+        node._open()
+    node.replica.snapshots.tables.damaged.add(name)
+    node.snapshot()
+
+    node.restart()
+    node.check_same()
+
+
+def test_a_row_that_was_corrupted_in_memory_does_not_load() -> None:
+    node = Node()
+    node.open_accounts(40)
+    node.apply(CreateTransfers([Transfer("t", name_of(1), name_of(2), 5)]))
+    node.replica.ledger._tables.transfers.open.amounts[-1] = 7
+    node.snapshot()
+
+    with pytest.raises(CorruptionError, match="balances do not follow from the transfers"):
+        node.restart()
