@@ -24,7 +24,7 @@ from tests.failpoints.steps import ARMED_NAME, DONE_NAME
 ROOT = Path(__file__).resolve().parent.parent.parent
 DEADLINE_S = 60.0
 # Of the parts of history, on all nodes.
-SIZES = WindowSizes(block_entries=50, segment_entries=250)
+SIZES = WindowSizes(block_entries=50, segment_entries=250, group_accounts=8)
 ACCOUNTS = 20
 BATCH = 50
 # Long ones, so that the log grows faster than the ledger.
@@ -83,7 +83,9 @@ class FailpointCluster(LocalCluster):
         with contextlib.ExitStack() as on_failure:
             on_failure.push(self)
             super().__enter__()
-            self.client.create_accounts([Account(f"a{number}", "EUR") for number in range(ACCOUNTS)])
+            self.client.create_accounts(
+                [Account(f"a{number}", "EUR", reference=f"r{number}") for number in range(ACCOUNTS)]
+            )
             on_failure.pop_all()
         return self
 

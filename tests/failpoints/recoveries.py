@@ -18,6 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import duckdb  # noqa: F401  once, not in each process
+from msgspec import structs
 
 import raftpay.backup.rebuild as rebuilding_module
 import raftpay.storage.directory as directory_module
@@ -33,7 +34,11 @@ from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory
 from raftpay.storage.overlay import OverlayDisk
 from tests.backup.test_repository import BOOTSTRAP_ID, cluster
 from tests.failpoints.steps import Failpoints, WatchedDisk
-from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, SIZES, content, node
+from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, content, node
+from tests.replica.test_replay import SIZES as NODE_SIZES
+
+# The new cluster's first snapshot has table files.
+SIZES = structs.replace(NODE_SIZES, group_accounts=2)
 
 
 class NumberedFailpoints(Failpoints):

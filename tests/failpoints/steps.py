@@ -21,6 +21,8 @@ OPERATIONS: Final = {
     "Replica.__init__": "start",
     "Replica.join": "start",
     "SnapshotStore.write": "snapshot",
+    "TableFolder.write": "tables",
+    "SnapshotStore.sweep": "sweeping",
     "Snapshotter._adopt": "snapshot",
     "Journal.compact_to": "compaction",
     "RealDisk._discard": "discard",

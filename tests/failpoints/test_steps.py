@@ -15,6 +15,8 @@ from tests.failpoints.steps import OPERATIONS
 # What each operation is sure to do. The steps come from the disk itself; this only says that they came.
 KNOWN = {
     "snapshot": "create write fsync rename remove",
+    "tables": "create write fsync rename",
+    "sweeping": "fsync remove",
     "compaction": "write fsync",
     "discard": "remove",
     "sealing": "create write fsync rename",

@@ -166,9 +166,7 @@ def test_packed_accounts_are_appended_as_they_were() -> None:
     for first, last in ((0, 6), (6, 6), (6, 300)):
         packed = msgpack.decode(msgpack.encode(source.packed(first, last)), type=PackedAccounts)
         copy.extend_packed(packed, source.view().values(range(first, last)))
-        copy.details.extend(
-            source.details.references_between(first, last), source.details.metadata_between(first, last)
-        )
+        copy.details.extend(*source.details.between(first, last))
 
     assert list(map(copy.record, range(300))) == list(map(source.record, range(300)))
     assert [copy.rows[f"a{row}"] for row in range(300)] == list(range(300))

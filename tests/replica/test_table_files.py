@@ -202,7 +202,8 @@ def test_the_permanent_files_are_the_same_on_every_node_and_with_or_without_a_co
     permanent = [*files_of(info, "accounts"), *files_of(info, "details")]
 
     assert set(permanent) <= set(files_of(once.snapshot()))
-    assert [file.digest.hex()[:8] for file in permanent] == []
+    # Later releases must write the same bytes too, or nodes could not repair each other's files.
+    assert " ".join(file.digest.hex()[:8] for file in permanent) == "75c0ccf5 d5a9e7fd 8e89b351 1c0efbf4"
 
 
 def steady_snapshots(node: Node, accounts: int, rounds: int) -> Iterator[tuple[SnapshotInfo, int]]:

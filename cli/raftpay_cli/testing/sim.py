@@ -183,6 +183,7 @@ def _counted(counts: RunCounts) -> list[tuple[str, str]]:
         ("starts", f"{counts.starts:,} of nodes, {counts.restarts:,} of them restarts"),
         ("refusals", f"{counts.refusals:,} starts refused because of a damaged disk"),
         ("snapshots", f"{counts.snapshots_made:,} taken, {counts.snapshots_installed:,} installed from a leader"),
+        ("table files", f"{counts.tables_written:,} written, {counts.tables_fetched:,} fetched from a peer"),
         ("restored", f"{counts.restored:,} states from snapshots, each compared"),
         (
             "logs",

@@ -52,6 +52,7 @@ HEALTHIER_WEIGHT: Final = 24
 SHIPPER: Final = "the node that ships"
 # These are the name prefixes of each kind of object in the backup store.
 BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES = "log-", "states/", "snapshots-", "history/", "end-"
+TABLES: Final = "tables-"
 _NEVER_LOST: Final = re.compile(r"/heir$|/synchronous-|\.tail/")
 _CUTS: Final = (
     StoreCondition.AWAY,
@@ -260,7 +261,8 @@ class SimBackup:
         Objects that match _NEVER_LOST are kept, because raftpay's guarantees depend on them. They are the record of a
         takeover, and the marker and log tail of a synchronous backup.
         """
-        names = [name for name in self.objects if name.startswith(kind) and not _NEVER_LOST.search(name)]
+        kinds = (kind, TABLES) if kind == SNAPSHOTS else kind
+        names = [name for name in self.objects if name.startswith(kinds) and not _NEVER_LOST.search(name)]
         if names and not self._is_over:
             lost = names if kind == LEASES else self._rng.choice([[self._rng.choice(names)], names[-1:], names])
             self._invariants.trace.note("the target loses", len(lost), kind)

@@ -15,6 +15,7 @@ from typing import Final
 from raftpay.lab.sim.node import SimNode
 from raftpay.lab.sim.trace import SimTrace
 from raftpay.storage.disk import SECTOR_BYTES
+from raftpay.storage.table_files import TABLES_FOLDER
 
 HEADER_BYTES = 64
 # Damage that aims at a journal's newest record lands within this many bytes before the end of the used part.
@@ -128,6 +129,8 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     """Pick a random file and byte offset on the node's disk to damage, or return None if the chosen folder is empty."""
     disk = member.disk
     folder = rng.choice(["journal", "journal", "snapshots", "snapshots", "index", "archive", ""])
+    if folder in ("snapshots", "index") and disk.list(TABLES_FOLDER) and rng.random() < 0.5:
+        folder = TABLES_FOLDER
     names = [f"{folder}/{name}" for name in disk.list(folder)] if folder else ["hard_state"]
     names = [name for name in names if disk.exists(name) and disk.open(name).size() > 0]
     if not names:

@@ -4,7 +4,7 @@ Each class announces when it starts an activity such as a snapshot, so that a fa
 `WatchedJournal` also checks every append and truncation, and that data counted as synced is really on disk.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Final, Protocol
 
 from raftpay.history.archive import Archive
@@ -22,6 +22,7 @@ from raftpay.storage.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_B
 from raftpay.storage.segment import JournalSegment
 from raftpay.storage.snapshots import FOLDER, SnapshotHeader, SnapshotResult, SnapshotStore, StateFile
 from raftpay.storage.superblock import SUPERBLOCK_NAME
+from raftpay.storage.table_files import TableFolder, WrittenTable, is_table_file
 
 # A node calls such a function with an activity's name, such as "snapshot", when it starts that activity.
 ActivityCallback = Callable[[str], None]
@@ -43,11 +44,27 @@ DISK_ACTIVITIES: Final = {
 PROPOSE, FETCH, FETCHED = "propose", "fetch", "fetched"
 
 
+class _WatchedTables(TableFolder):
+    """A folder of table files whose writes count as the start of a snapshot of `store`."""
+
+    def __init__(self, store: "WatchedStore") -> None:
+        super().__init__(store.disk)
+        self._store = store
+
+    def write(self, kind: str, blocks: Iterable[bytes]) -> Generator[None, None, WrittenTable]:
+        self._store.on_activity("snapshot")
+        self._store.counts.tables_written += 1
+        return super().write(kind, blocks)
+
+
 class WatchedStore(SnapshotStore):
     """A snapshot store that counts the snapshots it writes, and announces when it starts writing or installing one."""
 
     counts: RunCounts
     on_activity: ActivityCallback
+
+    def __post_init__(self) -> None:
+        self.tables = _WatchedTables(self)
 
     def write(self, header: SnapshotHeader, chunks: Iterable[bytes], written: SnapshotResult) -> Steps:
         self.on_activity("snapshot")
@@ -62,6 +79,7 @@ class WatchedStore(SnapshotStore):
     def receive_file(self, part: str, wanted: StateFile) -> Steps:
         self.on_activity("install")
         yield from super().receive_file(part, wanted)
+        self.counts.tables_fetched += is_table_file(wanted.name)
 
 
 class _EagerIndex(KeyIndex):

@@ -110,11 +110,11 @@ class WatchedScrubbing(Scrubber):
     def unrepaired(self) -> list[str]:
         """Return the damaged files that a scrub pass should have found and repaired.
 
-        Snapshots are left out, because a damaged one can be replaced only after another entry is applied. Journal
-        segments that the next snapshot will make obsolete are left out too.
+        Snapshots, and the table files that they rewrite from memory, are left out, because a damaged one can be
+        replaced only after another entry is applied. So are journal segments that the next snapshot will make obsolete.
         """
         archive, damaged = self._parts.archive, self._sim_disk.damaged()
-        names = {*(file.name for file in archive.files), *archive.derived}
+        names = {*(file.name for file in archive.files), *archive.derived, *self._parts.snapshots.store.tables.in_use}
         segments = [reading for number in self._journal.segment_numbers if (reading := self._journal.reading(number))]
         return sorted(damaged & names) + [
             reading.name

@@ -23,6 +23,7 @@ from raftpay.config import (
     StandbyConfig,
 )
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.tables.account_details import GROUP_ACCOUNTS
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.replica.replica import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
@@ -89,14 +90,18 @@ class SimSettings:
     commit: CommitConfig
 
     @classmethod
-    def draw(cls, rng: random.Random, scrub: ScrubConfig, *, first_number: int) -> Self:
+    def draw(
+        cls, rng: random.Random, scrub: ScrubConfig, *, first_number: int, group_accounts: int = GROUP_ACCOUNTS
+    ) -> Self:
         few = replace(SNAPSHOT_OPTIONS, log_bytes_max=2 * 1024, tail_bytes=0)
         heartbeat_s = rng.choice([0.05, 0.08, 0.095])
         journal = rng.choice([JOURNAL_OPTIONS, SHORT_SEGMENTS])
         journal = replace(journal, cache_bytes=rng.choice([4 * 1024, 4 * 1024, 256]))
         snapshots = rng.choice([SNAPSHOT_OPTIONS, SNAPSHOT_OPTIONS, few])
         commit = CommitConfig(command_events_max=64, commands_in_flight_max=rng.choice([1, 1, 4, 16, 16]))
-        sizes = structs.replace(rng.choice([SEALED, UNSEALED, UNSEALED]), first_number=first_number)
+        sizes = structs.replace(
+            rng.choice([SEALED, UNSEALED, UNSEALED]), first_number=first_number, group_accounts=group_accounts
+        )
         return cls(heartbeat_s, ReplicaOptions(journal, snapshots, scrub, sizes, TINY_CACHE), commit)
 
     def with_long_log(self) -> Self:
@@ -114,6 +119,11 @@ class SpareLayout:
     replace_after_s: float = 600.0
     # Each node's zone by name, including that of a node which may be added later.
     zones: dict[str, str] = field(default_factory=dict)
+
+
+def group_accounts(seed: int) -> int:
+    """Draw how many accounts a table file has. In half of the runs they are so few that snapshots have such files."""
+    return random.Random(f"group accounts {seed}").choice((GROUP_ACCOUNTS, GROUP_ACCOUNTS, 4, 9))
 
 
 def first_number(seed: int) -> int:

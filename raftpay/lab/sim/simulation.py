@@ -29,7 +29,7 @@ from raftpay.lab.sim.network import Network
 from raftpay.lab.sim.node import SimWorld, leader_of
 from raftpay.lab.sim.request_generators import AdminGenerator
 from raftpay.lab.sim.runtime import SimScheduler
-from raftpay.lab.sim.settings import SEALED, SimSettings, SpareLayout, client_address, first_number
+from raftpay.lab.sim.settings import SEALED, SimSettings, SpareLayout, client_address, first_number, group_accounts
 from raftpay.lab.sim.sockets import Sockets
 from raftpay.lab.sim.trace import RunCounts, SimTrace, ViolationError
 from raftpay.lab.sim.workload import Workload
@@ -123,7 +123,10 @@ class Simulation:
         self.invariants = RaftInvariants(self.trace)
         self._rng = random.Random(rng.getrandbits(64))
         settings = settings or SimSettings.draw(
-            self._rng, scrub_checks.draw_scrub_config(run.seed), first_number=first_number(run.seed)
+            self._rng,
+            scrub_checks.draw_scrub_config(run.seed),
+            first_number=first_number(run.seed),
+            group_accounts=group_accounts(run.seed),
         )
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)

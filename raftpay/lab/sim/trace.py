@@ -30,6 +30,9 @@ class RunCounts(msgspec.Struct):
     # The number of times that a node refused to start because its disk was damaged.
     refusals: int = 0
     snapshots_made: int = 0
+    # The number of table files that snapshots have written, and that nodes have fetched from peers.
+    tables_written: int = 0
+    tables_fetched: int = 0
     # The number of snapshots that were fetched from a leader and restored.
     snapshots_installed: int = 0
     # The number of ledger states that were restored from a local or a fetched snapshot.

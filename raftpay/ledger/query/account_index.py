@@ -23,9 +23,9 @@ from zlib import crc32
 
 from raftpay import native
 from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.row import joined_texts
 from raftpay.ledger.slices import LongWork, Slices, as_disk_job
 from raftpay.ledger.tables.account_columns import pack_texts, unpack_numbers
-from raftpay.ledger.row import joined_texts
 from raftpay.ledger.tables.account_details import Details
 from raftpay.ledger.tables.accounts import Accounts
 
@@ -140,7 +140,9 @@ class AccountIndex:
                     run.built = array("Q") if is_few else None
                 index.count = count
                 if is_few:
-                    references, metadata = zip(*(known.get(row) or accounts.details.of(row) for row in new), strict=True)
+                    references, metadata = zip(
+                        *(known.get(row) or accounts.details.of(row) for row in new), strict=True
+                    )
                     index.add(self._entries_with(first, joined_texts([references]), joined_texts([metadata])))
             if all(run.built is not None for run in index.runs):
                 return

@@ -45,7 +45,9 @@ class AccountLister:
             return (yield from self._search(query, hashes, first, is_limited=is_limited))
         rows, end = yield from self._with_prefix(query, first)
         known: dict[int, Details] = {}
-        while (found := self._try_choose(rows, query, known, count_max=query.limit, size_max=self._metadata_max)) is None:
+        while (
+            found := self._try_choose(rows, query, known, count_max=query.limit, size_max=self._metadata_max)
+        ) is None:
             yield from self._read_more(rows, query, known)
         if len(found) == query.limit or sum(found.values()) > self._metadata_max:
             end = max(found) + 1
@@ -76,7 +78,9 @@ class AccountLister:
             yield from self.index.update()
             rows = list(islice(self.index.candidates(hashes, first), CANDIDATES_MAX + 1))
             some, size_left = rows[:CANDIDATES_MAX], self._metadata_max - size
-            chosen = self._try_choose(some, query, known, count_max=limit - len(found), size_max=size_left, has_next=True)
+            chosen = self._try_choose(
+                some, query, known, count_max=limit - len(found), size_max=size_left, has_next=True
+            )
             if chosen is None:
                 yield from self._read_more(some, query, known)
                 continue
@@ -114,7 +118,9 @@ class AccountLister:
                 return None
             reference, first_metadata = known.get(row) or accounts.details.of(row)
             metadata = first_metadata if (changed := accounts.changed_metadata.get(row)) is None else changed
-            if query.reference in (None, reference) and (not pairs or pairs.items() <= decode_metadata(metadata).items()):
+            if query.reference in (None, reference) and (
+                not pairs or pairs.items() <= decode_metadata(metadata).items()
+            ):
                 was_full = len(found) == count_max or size > size_max
                 found[row], size = len(metadata), size + len(metadata)
                 if was_full if has_next else len(found) == count_max or size > size_max:
