@@ -144,9 +144,9 @@ def test_compiled_code_and_python_make_the_same_entries(monkeypatch):
 
 @pytest.mark.medium
 def test_the_index_is_built_in_bounded_jobs_takes_eight_bytes_a_key_and_spares_the_other_accounts(monkeypatch):
-    count, compared, matches = 20_000, [], AccountLister._matches
+    count, compared, matches = 20_000, [], AccountLister._may_match
     ledger = customers(count)
-    monkeypatch.setattr(AccountLister, "_matches", lambda *given: compared.append(given[1]) or matches(*given))
+    monkeypatch.setattr(AccountLister, "_may_match", lambda *given: compared.append(given[1]) or matches(*given))
     query = AccountsQuery(reference="R17", metadata={"tier": "basic"})
 
     first, *jobs = ledger.queries.list_accounts(query)
@@ -189,9 +189,9 @@ def test_a_replaced_index_is_freed_without_the_garbage_collector():
 
 def test_a_rare_prefix_is_listed_and_summed_without_reading_the_other_accounts(monkeypatch):
     monkeypatch.setattr(id_order, "BLOCK_ACCOUNTS", 256)
-    pair, compared, matches = Pair(), [], AccountLister._matches
+    pair, compared, matches = Pair(), [], AccountLister._may_match
     pair.ledger = ledger = customers(2048 + 5)
-    monkeypatch.setattr(AccountLister, "_matches", lambda *given: compared.append(given[1]) or matches(*given))
+    monkeypatch.setattr(AccountLister, "_may_match", lambda *given: compared.append(given[1]) or matches(*given))
 
     everything(ledger, AccountsQuery(prefix="c:", limit=1000))
     assert not ledger.queries._order._orders, "a common prefix sorts nothing"

@@ -111,13 +111,13 @@ def test_a_snapshot_that_is_damaged_or_of_another_release_is_refused_and_changes
     machine = LedgerStateMachine(ledger)
     machine.apply(2, build_command(5, [check_create_accounts(packed([Account("a", "EUR")]))]))
     digest, whole = ledger.state_digest(), b"".join(machine.snapshot().chunks())
-    newer = whole[:5] + b"\x07" + whole[6:]
+    newer = whole[:5] + b"\x08" + whole[6:]
 
     with pytest.raises(CorruptionError, match="is truncated"):
         machine.load([whole[:-1]])()
     with pytest.raises(CorruptionError, match="snapshot"):
         machine.load([whole[:4] + b"\xc1" * (len(whole) - 4)])()
-    with pytest.raises(FormatVersionError, match="version 7, this release knows 2 to 6"):
+    with pytest.raises(FormatVersionError, match="version 8, this release knows 2 to 7"):
         machine.load([newer])()
 
     assert ledger.state_digest() == digest

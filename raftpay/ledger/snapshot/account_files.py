@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct, msgpack, structs
 
 from raftpay.ledger.sealed_history import AccountNumbers
-from raftpay.ledger.snapshot.messages import GroupFiles, ReplayedPart, in_parts
+from raftpay.ledger.snapshot.messages import StoredGroup, ReplayedPart, in_parts
 from raftpay.ledger.table_files import TableFiles, TableRef
 from raftpay.ledger.tables.account_columns import SparseColumn, pack_numbers, unpack_numbers, zeros
 from raftpay.ledger.tables.account_views import GUARDS, LIMITS, AccountsView, set_cells
@@ -71,7 +71,7 @@ class Moment(NamedTuple):
 class AccountLayout:
     """The files in which one snapshot has its full groups of accounts."""
 
-    groups: Sequence[GroupFiles] = ()
+    groups: Sequence[StoredGroup] = ()
     # The change files, by a serial number that rises with each.
     changes: Mapping[int, TableRef] = field(default_factory=dict)
     # The serial number of the change file that is not closed yet, or 0.
@@ -106,7 +106,7 @@ class AccountFileWriter:
         intact, moment = self._files.intact_digests(), Moment.of(self._opening, self._now)
         known, starts, due = self._continued(old)
         serial = max(old.changes, default=0) + 1
-        groups, changed = list[GroupFiles](), dict[int, _Changed]()
+        groups, changed = list[StoredGroup](), dict[int, _Changed]()
         for number in range(len(self._now) // self._size):
             group = known[number] if number < len(known) else None
             if group is not None and group.columns.digest in intact:
@@ -121,11 +121,11 @@ class AccountFileWriter:
                 if 2 * max(len(found.paid), len(found.edited)) < self._size:
                     changed[number] = found
                     serials = (*group.changes, serial) if found.paid or found.edited else group.changes
-                    groups.append(GroupFiles(columns, details, group.base, serials))
+                    groups.append(StoredGroup(columns, details, group.base, serials))
                     yield
                     continue
             base = yield from self._files.write("balances", self._base(number))
-            groups.append(GroupFiles(columns, details, base, ()))
+            groups.append(StoredGroup(columns, details, base, ()))
         used = sorted({one for group in groups for one in group.changes})
         changes = {one: old.changes[one] for one in used if one != serial}
         if serial in used:
@@ -133,7 +133,7 @@ class AccountFileWriter:
         starts = [changed[number].start if number in changed else moment for number in range(len(groups))]
         return AccountLayout(groups, changes, serial if serial in used else 0, moment, starts)
 
-    def _continued(self, old: AccountLayout) -> tuple[Sequence[GroupFiles], Sequence[Moment], set[int]]:
+    def _continued(self, old: AccountLayout) -> tuple[Sequence[StoredGroup], Sequence[Moment], set[int]]:
         """Replace or close the newest change file.
 
         Returns the groups to build on, the moment that each of them has reached, and those that are due for a new base.
@@ -210,7 +210,7 @@ class AccountFileWriter:
         return ReplayedPart(number, _packed_rows(checked), _hash_balances(self._now, checked))
 
 
-def load_group(files: TableFiles, accounts: Accounts, group: GroupFiles, changes: Mapping[int, TableRef]) -> None:
+def load_group(files: TableFiles, accounts: Accounts, group: StoredGroup, changes: Mapping[int, TableRef]) -> None:
     """Append the accounts of a group, with their opening balances. Raises ValueError if the files do not fit."""
     size = accounts.details.group_accounts
     rows, number = range(len(accounts), len(accounts) + size), len(accounts) // size

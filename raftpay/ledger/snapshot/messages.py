@@ -188,7 +188,7 @@ class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
     pairs: list[tuple[str, bytes]]
 
 
-class GroupFiles(Struct, frozen=True, array_like=True):
+class StoredGroup(Struct, frozen=True, array_like=True):
     """The table files of one full group of accounts."""
 
     columns: TableRef
@@ -210,7 +210,7 @@ class FilesPart(Struct, frozen=True, array_like=True, tag=17):
     """The table files with the oldest accounts and the oldest retained holds. It comes before all other accounts."""
 
     group_accounts: Annotated[int, msgspec.Meta(ge=1)]
-    groups: list[GroupFiles]
+    groups: list[StoredGroup]
     changes: dict[int, TableRef]
     holds: list[HoldsFile]
     # The value of `RowWindow.measured`.
