@@ -1,7 +1,8 @@
 """What many accounts cost in one process: memory for each, and the longest stalls of the event loop.
 
 `python -m bench.accounts --accounts 2000000` opens accounts with an id of 36 characters, a reference and three pairs,
-pays between them, and then takes a digest and a snapshot, and installs the snapshot as a node that catches up.
+pays between them, and takes its first snapshot, as after an upgrade. It takes further ones after every 40,000 payments,
+then a digest, and installs the last snapshot as a node that catches up.
 Run as a file, with the folder of release 0.4.0 in PYTHONPATH, it measures that release.
 
 A stall is processor time: that of one step on the loop, or what a background thread used while the loop had to wait.
@@ -26,19 +27,34 @@ from typing import Any
 import msgspec
 
 import raftpay
-from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
+from raftpay.ledger import (
+    Account,
+    AccountsQuery,
+    Command,
+    CreateAccounts,
+    CreateTransfers,
+    Ledger,
+    Transfer,
+    TransferFlag,
+)
 from raftpay.ledger.types import BATCH_EVENTS_MAX, COMMAND_VERSION
-from raftpay.storage.disk import RealDisk
+from raftpay.storage.disk import RealDisk, RealFile
 
 # For each name that has moved since release 0.4.0: its module today, and its module and name in that release.
 _PLACES = {
     "Archive": ("history.archive", "archive.archive:Archive"),
     "SealedFiles": ("history.queries", "archive.history:SealedFiles"),
     "read_command": ("ledger.command_codec", "ledger.logged:read_command"),
+    "SnapshotStore": ("storage.snapshots", "storage.snapshots:SnapshotStore"),
+    "SnapshotHeader": ("storage.snapshots", "storage.snapshots:SnapshotHeader"),
+    "SnapshotResult": ("storage.snapshots", "storage.snapshots:Written"),
+    "StoredTables": ("replica.table_files", ""),
+    "state_file_of": ("replica.table_files", ""),
     "tune_allocator": ("server.process", "node.run:keep_memory"),
 }
 _IS_OLD = raftpay.__version__ == "0.4.0"
 _LOOKUPS = 100_000
+_PAYMENTS_PER_SNAPSHOT = 40_000
 
 
 def imported(name: str) -> Any:
@@ -63,10 +79,14 @@ class Workload:
 
     def __init__(self, folder: Path, version: int) -> None:
         self.archive = imported("Archive").open(RealDisk(folder), "bench")
-        self.ledger = Ledger(imported("SealedFiles")(self.archive))
+        self.store = imported("SnapshotStore").open(RealDisk(folder), "bench")
+        files = {} if _IS_OLD else {"files": imported("StoredTables")(self.store.tables, self.archive.read_cache)}
+        self.ledger = Ledger(imported("SealedFiles")(self.archive), **files)
+        # The processor time and the written bytes of each snapshot.
+        self.snapshots: list[tuple[float, int]] = []
         self.seconds: defaultdict[str, float] = defaultdict(float)
         self.stalls_s: defaultdict[str, float] = defaultdict(float)
-        self._version, self._image, self._sent, self._dice = version, folder / "image", 0, Random(1)
+        self._version, self._sent, self._dice = version, 0, Random(1)
 
     @contextmanager
     def on_loop(self, step: str) -> Iterator[None]:
@@ -137,17 +157,35 @@ class Workload:
                     break
 
     def snapshot(self) -> None:
-        with self.on_loop("snapshot"):
+        step = "later snapshots" if self.snapshots else "first snapshot"
+        seconds, size_bytes = self.seconds[step], RealFile.written_bytes
+        with self.on_loop(step):
             snapshot = getattr(self.ledger, "image" if _IS_OLD else "snapshot")()
-        with self._image.open("wb") as file:
-            self.off_loop("snapshot", lambda: [file.write(chunk) for chunk in snapshot.chunks()])
-        snapshot.release()
+        self.off_loop(step, partial(self._write, snapshot))
+        with self.on_loop(step):
+            if not _IS_OLD:
+                snapshot.note_stored()
+            snapshot.release()
+        self.snapshots.append((self.seconds[step] - seconds, RealFile.written_bytes - size_bytes))
+
+    def _write(self, snapshot: Any) -> None:
+        files, written = [], imported("SnapshotResult")()
+        if not _IS_OLD:
+            list(snapshot.write_tables())
+            files = list(map(imported("state_file_of"), snapshot.table_refs))
+        header = imported("SnapshotHeader")(self.store.cluster, len(self.snapshots) + 1, 1, b"", files)
+        list(self.store.write(header, snapshot.chunks(), written))
+        self.store.forget(self.store.adopt(written.info))
+        if not _IS_OLD:
+            list(self.store.sweep())
+
+    def search(self) -> None:
+        assert self.ledger.list_accounts(AccountsQuery(reference="customer 7")).items
 
     def catch_up(self) -> None:
         """Loads the snapshot beside the ledger, switches to it, and frees the old state."""
         states: list[Any] = []
-        with self._image.open("rb") as file:
-            self.off_loop("loading", lambda: states.append(self.ledger.load(iter(partial(file.read, 1 << 20), b""))))
+        self.off_loop("loading", lambda: states.append(self.ledger.load(self.store.chunks(self.store.newest))))
         with self.on_loop("switching"):
             states.append(states[0]())
         self.off_loop("freeing", states.clear)
@@ -160,6 +198,7 @@ def main() -> None:
     parser.add_argument("--accounts", type=int, default=500_000, help="how many (500,000)")
     parser.add_argument("--transfers", type=int, default=400_000, help="how many between them (400,000)")
     parser.add_argument("--holds", type=int, default=0, help="how many holds stay open (0)")
+    parser.add_argument("--snapshots", type=int, default=10, help="how many follow the first (10)")
     parser.add_argument("--version", type=int, default=COMMAND_VERSION, help="of the commands; 5 is a pinned upgrade")
     arguments = parser.parse_args()
     # As in a node.
@@ -174,12 +213,20 @@ def main() -> None:
         workload.pay("holds", arguments.holds, flags=int(TransferFlag.PENDING), timeout_s=86_400)
         workload.pay("transfers", arguments.transfers)
         memory["transfers"] = resident_bytes()
-        for step in (workload.look_up, workload.digest, workload.snapshot, workload.catch_up):
+        workload.snapshot()
+        for _ in range(arguments.snapshots):
+            workload.pay("transfers", _PAYMENTS_PER_SNAPSHOT)
+            workload.snapshot()
+        memory["snapshots"] = resident_bytes()
+        workload.search()
+        memory["a search"] = resident_bytes()
+        for step in (workload.look_up, workload.digest, workload.catch_up):
             step()
         memory["catching up"] = resident_bytes()
     print(f"raftpay {raftpay.__version__}, {arguments.accounts:,} accounts, {arguments.holds:,} holds")
     for after, size in memory.items():
         print(f"memory after {after:<12} {(size - empty) / arguments.accounts:6.0f} bytes an account")
+    print("snapshots:", ", ".join(f"{size / 1e6:.0f} MB in {seconds:.3f} s" for seconds, size in workload.snapshots))
     for name, seconds in workload.seconds.items():
         print(f"{name:<20} {seconds:6.2f} s in all, longest stall {workload.stalls_s[name] * 1000:6.1f} ms")
 

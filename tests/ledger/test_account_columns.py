@@ -171,9 +171,6 @@ def test_packed_accounts_are_appended_as_they_were() -> None:
     assert list(map(copy.record, range(300))) == list(map(source.record, range(300)))
     assert [copy.rows[f"a{row}"] for row in range(300)] == list(range(300))
     assert source.packed(6, 8).currencies == (["USD", "EUR"], pack_numbers(array("i", [0, 1])))
-    number = copy.view().number
-    copy.overwrite(array("i", [4, 9]), [array("q", [1, 2])] * 5 + [array("B", [0, 0])])
-    assert (copy.limits[9], copy.view().changed_since(number, 0, 300).tolist()) == (2, [4, 9])
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct, msgpack, structs
 
 from raftpay.ledger.sealed_history import AccountNumbers
-from raftpay.ledger.snapshot.messages import StoredGroup, ReplayedPart, in_parts
+from raftpay.ledger.snapshot.messages import ReplayedPart, StoredGroup, in_parts
 from raftpay.ledger.table_files import TableFiles, TableRef
 from raftpay.ledger.tables.account_columns import SparseColumn, pack_numbers, unpack_numbers, zeros
 from raftpay.ledger.tables.account_views import GUARDS, LIMITS, AccountsView, set_cells

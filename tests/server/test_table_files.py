@@ -1,0 +1,112 @@
+"""Real nodes with table files: what they do about damaged and deleted ones, and what a refill fetches."""
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import msgspec
+import pytest
+
+from raftpay.ledger import Account, AccountRecord, CreateAccountResult, Transfer
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.server.node import Node
+from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
+from tests.server.test_scrubbing import BUSY, IDLE, RunCluster, flip, make_segments_small, pay_much, repaired
+from tests.server.test_sealing import results_of
+
+SIZES = WindowSizes(block_entries=16, segment_entries=64, group_accounts=16)
+ACCOUNTS = [Account(name, "EUR", reference=f"of {name}") for name in ("alice", "bob", *(f"a{n}" for n in range(38)))]
+
+
+def files_of(node: Node, kind: str = "") -> list[str]:
+    newest = node.replica.snapshots.newest
+    return [file.name for file in (newest.header.table_files if newest else ()) if file.name.endswith(kind)]
+
+
+async def references(client: Client) -> list[str]:
+    found = await client.call("lookup_accounts", [account.id for account in ACCOUNTS], "local")
+    return [record.reference for record in msgspec.convert(found, list[AccountRecord])]
+
+
+@asynccontextmanager
+async def filled(run_cluster: RunCluster, settings: str, **options: bool) -> AsyncIterator[tuple[Cluster, Client]]:
+    """A cluster whose nodes have stored two groups of accounts without being asked."""
+    async with run_cluster(STEADY + settings, start=False) as cluster:
+        make_segments_small(cluster)
+        await cluster.start(sizes=SIZES, **options)
+        client = await cluster.client(await cluster.leader())
+        await client.call("create_accounts", msgspec.msgpack.encode(ACCOUNTS))
+        await until(lambda: all(len(files_of(node, "details")) == 2 for node in cluster.nodes.values()))
+        yield cluster, client
+
+
+def test_a_lookup_that_meets_damage_is_refused_and_has_the_file_repaired(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, IDLE) as (cluster, client):
+            leader = await cluster.leader()
+            flip(leader, files_of(leader, "details")[0], 8)
+
+            code, message = await client.refusal("lookup_accounts", ["alice"], "local")
+            await repaired(leader)
+
+            assert (code, "the crc of the block is wrong" in message) == ("unavailable", True)
+            assert await references(client) == [account.reference for account in ACCOUNTS]
+
+    run_scenario(scenario)
+
+
+def test_an_entry_that_needs_damaged_details_waits_for_their_repair(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, IDLE) as (cluster, client):
+            leader = await cluster.leader()
+            flip(leader, files_of(leader, "details")[0], 8)
+
+            _, results = await client.call("create_accounts", msgspec.msgpack.encode(ACCOUNTS[:1]))
+
+            assert (list(results), leader.replica.scrubber.report.repaired) == ([CreateAccountResult.EXISTS], 1)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("kind", ["accounts", "balances"])
+def test_a_file_that_no_peer_has_is_written_again_from_memory(run_cluster: RunCluster, kind: str) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, BUSY) as (cluster, _):
+            leader, (node, other) = await cluster.leader(), await cluster.followers()
+            await cluster.close_node(leader)
+            await cluster.close_node(other)
+            digest = node.replica.ledger.state_digest()
+
+            flip(node, files_of(node, kind)[0], 3)
+            await repaired(node)
+            await cluster.close_node(node)
+            await cluster.start(node.name, sizes=SIZES)
+
+            started = cluster.nodes[node.name].replica
+            assert (started.snapshots.damaged, started.ledger.state_digest()) == ([], digest)
+
+    run_scenario(scenario)
+
+
+def test_deleted_files_come_back_and_a_wiped_node_gets_them_all(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        settings = IDLE + "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n"
+        async with filled(run_cluster, settings, watches_files=True) as (cluster, client):
+            leader, (node, _) = await cluster.leader(), await cluster.followers()
+            data = leader.node_config.data
+            shutil.rmtree(data / "tables")
+            await until(lambda: bool(names := files_of(leader)) and all((data / name).exists() for name in names))
+            await until(lambda: not leader.service.group_commit.refusal)
+            await pay_much(client, 0)
+            await until(lambda: leader.replica.journal.first_index > 2)
+
+            await cluster.close_node(node)
+            shutil.rmtree(node.node_config.data)
+            await cluster.start(node.name, sizes=SIZES)
+            assert not any(await results_of(client, Transfer("last", "alice", "bob", 1)))
+            node = cluster.nodes[node.name]
+            await until(lambda: node.replica.ledger.state_digest() == leader.replica.ledger.state_digest())
+
+            assert await references(await cluster.client(node)) == [account.reference for account in ACCOUNTS]
+
+    run_scenario(scenario)
