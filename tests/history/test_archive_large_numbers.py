@@ -8,7 +8,7 @@ import pytest
 from raftpay.analytics.sql import run_sql
 from raftpay.history.archive import Archive
 from raftpay.history.chain_reader import ChainReader
-from raftpay.history.columns import TRANSFERS, genesis, segment_of
+from raftpay.history.columns import genesis, segment_of
 from raftpay.history.queries import SealedFiles
 from raftpay.history.verification import check_archive
 from raftpay.ledger import (
@@ -75,7 +75,7 @@ def test_files_from_before_the_limit_are_read_beside_wider_ones(
     older, newer = ledger_across(2**31, archive).segments()
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setitem(TRANSFERS.numbers, "link", "<i4")
+        earlier_release.setitem(segment_of(older.rows()).transfers.table.numbers, "link", "<i4")
         run(archive.seal(older.rows()))
     run(archive.seal(newer.rows()))
 
