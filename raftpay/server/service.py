@@ -216,7 +216,7 @@ class Service:
             return False
         if request == LookupRequest([]):
             # An empty lookup asks only whether there is a leader, or whether this node is ready.
-            why = self._fetcher.probe_refusal()
+            why: str | None = self._fetcher.probe_refusal()
         else:
             why = self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier)
             why = why or ("" if has_passed_barrier else self._fetcher.read_refusal())
