@@ -31,6 +31,7 @@ from raftpay.replica.sealer import Sealer
 from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
+from raftpay.storage.snapshots import is_segment_file
 from tests.raft.engine_group import run_at_once
 from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
 
@@ -302,7 +303,7 @@ def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: Ru
             assert len(back.replica.archive.index.runs[0].segments) == 4
             assert back.raft.snapshot_index > 1
             assert back.replica.snapshots.newest is not None
-            named = {file.name for file in back.replica.snapshots.newest.header.files}
+            named = {file.name for file in back.replica.snapshots.newest.header.files if is_segment_file(file.name)}
             assert had < named <= {file.name for file in back.replica.archive.files}
             assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
             there = await cluster.client(back)
