@@ -206,7 +206,7 @@ CONDITIONS: Final = {
     ),
     "history_incomplete": HealthCondition(
         "{node} is still fetching history",
-        Alert("HistoryIncomplete", "30m"),
+        Alert("HistoryIncomplete", "15m"),
         "Wait for `raftpay node ready --name {node}`, and keep the other nodes' data and the backup until then. If it "
         "makes no progress, start a node that has the history, or repair the way to the backup.",
         when="It was rebuilt, added or restored with `--lazy`. It may vote already.",
