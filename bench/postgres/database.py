@@ -4,7 +4,6 @@ import contextlib
 import os
 import pwd
 import secrets
-import shutil
 import signal
 import subprocess
 import sys
@@ -34,7 +33,6 @@ class Database:
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         self.folder, self._stack = folder, stack
-        self._programs = find_program("initdb", "postgresql").parent
         self._ports = free_ports(3)
         self.pids: list[int] = []
         # Other users of this machine can reach the ports, so there is a password. No PG… variable of the user's counts.
@@ -50,6 +48,10 @@ class Database:
         (folder / "password").write_text(self.environment["PGPASSWORD"])
         if os.geteuid() == 0:
             self._give_to_nobody()
+        # `nobody` cannot run programs in a place that only root may enter, such as its home.
+        own = Path(sys.prefix, "bin")
+        is_hidden = os.geteuid() == 0 and not all(path.stat().st_mode & 0o001 for path in own.parents)
+        self._programs = find_program("initdb", "postgresql", folder if is_hidden else None).parent
 
     def _give_to_nobody(self) -> None:
         """Run the servers as the user `nobody`, because PostgreSQL refuses to run as root."""
@@ -57,9 +59,6 @@ class Database:
         self._as_owner |= {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
         for path in (self.folder, self.folder / "password"):
             os.chown(path, nobody.pw_uid, nobody.pw_gid)
-        if not all(parent.stat().st_mode & 0o001 for parent in self._programs.parents):
-            # The programs are in a folder that only root can enter, such as its home.
-            self._programs = shutil.copytree(self._programs.parent, self.folder / "programs", symlinks=True) / "bin"
 
     def program(self, name: str) -> Path:
         return self._programs / name

@@ -17,9 +17,12 @@ _STOP_S_MAX: Final = 20
 _SCHEDULED_TIME: Final = 2
 
 
-def find_program(name: str, package: str) -> Path:
-    """Return the path of a program of this system. If there is none, install `package` from conda-forge into .venv."""
-    own = Path(sys.prefix, f"programs-{package}")
+def find_program(name: str, package: str, folder: Path | None = None) -> Path:
+    """Return the path of a program of this system.
+
+    If there is none, `package` is installed from conda-forge, into `folder` or else into the virtual environment.
+    """
+    own = Path(folder or sys.prefix, f"programs-{package}")
     # Debian keeps each version of PostgreSQL's server in a folder that is not on the PATH.
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True)
     if found := shutil.which(name, path=os.pathsep.join(map(str, [own / "bin", *debian, *os.get_exec_path()]))):
