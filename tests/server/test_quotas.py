@@ -47,7 +47,8 @@ def test_only_new_accounts_beyond_the_quota_are_refused(run_cluster):
             assert "has 3 accounts, and this request would add 2, but at most 4" in str(error)
             problem = problem_of(error).problem
             assert (problem.status, problem.happened, problem.retry) == (409, "not_this_time", "same_id")
-            assert "6 accounts of at most 4, so new ones" in evidence_in(await client.status())["quota_filling"]
+            status = (await cluster.leader()).service.reporter.status()
+            assert "6 accounts of at most 4, so new ones" in evidence_in(status)["quota_filling"]
 
     run_scenario(scenario)
 
