@@ -19,6 +19,7 @@ from raftpay.errors import DataDirectoryError, LocalClusterError
 from raftpay.history.missing import is_partial
 from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
+from raftpay.storage.marker_files import forget_history_key
 
 _PAUSE_S: Final = 0.1
 # These errors mean that the directory cannot be renamed: it is a mount point, or its parent is not writable.
@@ -44,6 +45,7 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
     lock = take_lock(path)
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     try:
+        forget_history_key(RealDisk(path))
         return _try_rename(path, stamp) or _move_contents(path, stamp)
     except OSError as error:
         raise storage_error(error, f"moving {path} aside") from error

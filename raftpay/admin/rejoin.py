@@ -48,7 +48,7 @@ class SiteRejoin:
                 say(f"Waiting up to {self._deadline_s:g} s for {name} ({node.client}): {_SILENT}.")
         return self._ask_all(Rejoin("look"))
 
-    def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:
+    def rejoin(self, states: States, identity: bytes, say: Callable[[str], None], *, is_lazy: bool = False) -> States:
         """Have every node restore the live ledger and then switch to it. `identity` is the backup's decryption key.
 
         Raises the same errors as `look`, and OutcomeUnknown, after which the command should be run again.
@@ -57,7 +57,7 @@ class SiteRejoin:
         if not (new_id := self._begun(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
             members = encode_members(first_members(self._config))
-            self._ask_all(Rejoin("prepare", identity, live, index, members))
+            self._ask_all(Rejoin("prepare_lazily" if is_lazy else "prepare", identity, live, index, members))
             new_id = bootstrap_id(members)
         try:
             return self._ask_all(Rejoin("commit", identity, live, founding_id=new_id))

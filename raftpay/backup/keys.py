@@ -58,25 +58,36 @@ class BackupKeys:
         if path is None:
             return cls()
         try:
-            found = tomllib.loads(path.read_text())
-            signer = _read(found, "signing_key", lambda text: Ed25519PrivateKey.from_private_bytes(bytes.fromhex(text)))
-            signed_by = _read(found, "signed_by", lambda text: Ed25519PublicKey.from_public_bytes(bytes.fromhex(text)))
-            identity = _read(found, "identity", Identity.from_str)
-            recipient = _read(found, "recipient", Recipient.from_str)
+            return cls.parse(path.read_bytes(), str(path))
         except PermissionError as error:
             raise ConfigError(
                 f"user {os.geteuid()} may not read the backup key file {path}. Make that user its owner with chown"
             ) from error
-        except (OSError, ValueError, pyrage.IdentityError, pyrage.RecipientError) as error:
-            raise ConfigError(
-                f"{path} cannot be read as a key file of backups: {error}. Use the file that `raftpay backup key` "
-                "made for this target: a new key does not fit its backups"
-            ) from error
+        except OSError as error:
+            raise _unreadable(str(path), error) from error
+
+    @classmethod
+    def parse(cls, content: bytes, name: str) -> Self:
+        """Read the content of either key file. `name` is used in error messages. Raises ConfigError."""
+        try:
+            found = tomllib.loads(content.decode())
+            signer = _read(found, "signing_key", lambda text: Ed25519PrivateKey.from_private_bytes(bytes.fromhex(text)))
+            signed_by = _read(found, "signed_by", lambda text: Ed25519PublicKey.from_public_bytes(bytes.fromhex(text)))
+            identity = _read(found, "identity", Identity.from_str)
+            recipient = _read(found, "recipient", Recipient.from_str)
+        except (ValueError, pyrage.IdentityError, pyrage.RecipientError) as error:
+            raise _unreadable(name, error) from error
         if signer is not None:
             signed_by = signer.public_key()
         if signed_by is None or (recipient is None and identity is None):
-            raise ConfigError(f"{path} is no key file of backups: `raftpay backup key` makes them")
+            raise ConfigError(f"{name} is no key file of backups: `raftpay backup key` makes them")
         return cls(recipient, identity, signer, signed_by)
+
+    def reading_file(self) -> bytes:
+        """Return the content of a key file that decrypts, and cannot sign. Returns b"" if these keys cannot decrypt."""
+        if self.identity is None or self.signed_by is None:
+            return b""
+        return f'identity = "{self.identity}"\nsigned_by = "{self.signed_by.public_bytes_raw().hex()}"\n'.encode()
 
     def pack(self, data: bytes) -> bytes:
         """Compress the data, and encrypt it if there is a key. Other threads keep running meanwhile."""
@@ -139,6 +150,13 @@ def make_key_files(cluster_id: str, writes: Path, reads: Path) -> None:
     save_durably(RealDisk(reads.parent), reads.name, text.encode())
     text = _WRITES.format(cluster_id=cluster_id, recipient=identity.to_public(), signing_key=signing_key)
     save_durably(RealDisk(writes.parent), writes.name, text.encode())
+
+
+def _unreadable(name: str, error: Exception) -> ConfigError:
+    return ConfigError(
+        f"{name} cannot be read as a key file of backups: {error}. Use the file that `raftpay backup key` made for "
+        "this target: a new key does not fit its backups"
+    )
 
 
 def _read(found: dict[str, object], key: str, make: Callable[[str], T]) -> T | None:

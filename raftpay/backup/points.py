@@ -15,13 +15,15 @@ from typing import Final
 
 import msgspec
 
-from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, SnapshotObject
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, FormatVersionError, Rejected
-from raftpay.history.chain import manifest_from_metadata, segments_in
+from raftpay.history.chain import manifest_from_metadata, number_in
 from raftpay.history.columns import TRANSFERS, tables_of
+from raftpay.history.index.id_ranges import is_any_within, sortable
 from raftpay.history.parquet.store import ExpectedRows, ParquetStore
+from raftpay.history.summaries import decode_outline, decode_summary
 from raftpay.ledger import TransferFlag
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.ledger import time_after
@@ -43,7 +45,15 @@ from raftpay.storage.atomic_files import run_steps, write_file
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Entry
 from raftpay.storage.overlay import file_in_memory
-from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, decode_list, read_snapshot, snapshot_name
+from raftpay.storage.snapshots import (
+    LIST_SUFFIX,
+    SUMMARY_SUFFIX,
+    StateFile,
+    decode_list,
+    is_segment_file,
+    read_snapshot,
+    snapshot_name,
+)
 
 _READ_AT_ONCE: Final = 8
 _NUMERIC_COLUMNS: Final = [column for column in COLUMNS if column.type != TEXT]
@@ -82,16 +92,16 @@ def rebuild_before(
     sizes: WindowSizes,
     *,
     on_damage: Callable[[str], None] | None = None,
+    lazy: LazyRestore | None = None,
 ) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger as it was before the log entry that made this transfer, like `rebuild_ledger`.
 
     Raises Rejected if the backup does not cover that point, and CorruptionError if the backup is damaged.
     """
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
-        recipe = _PointSearch(backups, history).recipe_before(transfer_id, RealDisk(Path(folder)))
-        with rebuild_ledger(
-            backups, replace(recipe, downloads=Path(folder)), scratch, sizes, on_damage=on_damage
-        ) as state:
+        search, downloads = _PointSearch(backups, history), RealDisk(Path(folder))
+        recipe = replace(search.recipe_before(transfer_id, downloads, is_lazy=lazy is not None), downloads=Path(folder))
+        with rebuild_ledger(backups, recipe, scratch, sizes, on_damage=on_damage, lazy=lazy) as state:
             yield state
 
 
@@ -176,10 +186,10 @@ class _PointSearch:
 
     # ---- by transfer
 
-    def recipe_before(self, transfer_id: str, downloads: RealDisk) -> RestoreRecipe:
+    def recipe_before(self, transfer_id: str, downloads: RealDisk, *, is_lazy: bool) -> RestoreRecipe:
         """Return the recipe for the ledger before this transfer. What is downloaded stays in `downloads`, by digest."""
         recipe = self._stretch(lambda _: True, self._history.last_ns)
-        row = None if recipe.snapshot is None else self._try_find(recipe.snapshot, transfer_id, downloads)
+        row = None if recipe.snapshot is None else self._try_find(recipe.snapshot, transfer_id, downloads, is_lazy)
         if row is not None and not row.flags & TransferFlag.IMPORTED and " " not in transfer_id:
             return self._history.recipe(self.first_entry_after(row.timestamp - 1).index - 1)
         # Only a replay can tell which entry made a transfer that is in no snapshot, or that has an older timestamp.
@@ -189,7 +199,9 @@ class _PointSearch:
             raise self._damage or Rejected(self._not_reached(recipe))
         return replace(recipe, before=(transfer_id, self._not_reached(recipe)))
 
-    def _try_find(self, snapshot: SnapshotObject, transfer_id: str, downloads: RealDisk) -> _FoundRow | None:
+    def _try_find(
+        self, snapshot: SnapshotObject, transfer_id: str, downloads: RealDisk, is_lazy: bool
+    ) -> _FoundRow | None:
         """Look a transfer up in a snapshot and its sealed files. Returns None if the transfer came later."""
         name = snapshot_name(snapshot.index, snapshot.term)
         run_steps(write_file(downloads, snapshot.digest, self._download(name, snapshot.digest)))
@@ -197,25 +209,35 @@ class _PointSearch:
             header, chunks = read_snapshot(file, name, self._history.cluster_id)
             if (row := _try_find_in_snapshot(chunks, transfer_id)) is not None:
                 return row
-        # The oldest files are searched first, because the restore needs all files before the transfer anyway.
-        store, files = ParquetStore(), self._transfer_files(header.files)
+        # A full restore needs all files before the transfer anyway, so it begins with the oldest. Mistakes are recent,
+        # so a lazy one begins with the newest.
+        store, files = ParquetStore(), self._files_with(header.files, transfer_id, downloads)[:: -1 if is_lazy else 1]
         for first in range(0, len(files), _READ_AT_ONCE):
             some = files[first : first + _READ_AT_ONCE]
-            for sealed, data in zip(some, parallel_map(self._content, some), strict=True):
+            for sealed, data in zip(some, self._contents(some, downloads), strict=True):
                 if (row := _try_find_in_file(store, sealed.name, data, transfer_id)) is not None:
                     return row
-                run_steps(write_file(downloads, sealed.digest.hex(), [data]))
         return None
 
-    def _transfer_files(self, files: list[StateFile]) -> list[StateFile]:
-        """Return the sealed files of transfers among a snapshot's files and those that they list, oldest first."""
-        lists = [file for file in files if file.name.endswith(LIST_SUFFIX)]
-        listed = parallel_map(lambda file: decode_list(file.name, self._content(file)), lists)
-        found = (file for some in (*listed, files) for file in some if segments_in([file.name]))
-        return sorted((file for file in found if f"-{TRANSFERS.name}." in file.name), key=lambda file: file.name)
+    def _files_with(self, files: list[StateFile], transfer_id: str, downloads: RealDisk) -> list[StateFile]:
+        """Return a snapshot's sealed files of transfers, oldest first, except those that its summaries rule out."""
+        named, ruled_out, wanted = list(files), set[int](), [sortable(transfer_id)]
+        describing = [file for file in files if file.name.endswith((LIST_SUFFIX, SUMMARY_SUFFIX))]
+        for file, data in zip(describing, self._contents(describing, downloads), strict=True):
+            if file.name.endswith(LIST_SUFFIX):
+                named += decode_list(file.name, data)
+            else:
+                outlines = map(decode_outline, decode_summary(file.name, data))
+                ruled_out.update(one.manifest.number for one in outlines if not is_any_within(wanted, one.ids))
+        found = (file for file in named if is_segment_file(file.name) and f"-{TRANSFERS.name}." in file.name)
+        return sorted((file for file in found if number_in(file.name) not in ruled_out), key=lambda file: file.name)
 
-    def _content(self, file: StateFile) -> bytes:
-        return b"".join(self._download(file.name, file.digest.hex()))
+    def _contents(self, files: list[StateFile], downloads: RealDisk) -> list[bytes]:
+        """Download these files, and keep them for the rebuild."""
+        contents = parallel_map(lambda file: b"".join(self._download(file.name, file.digest.hex())), files)
+        for file, data in zip(files, contents, strict=True):
+            run_steps(write_file(downloads, file.digest.hex(), [data]))
+        return contents
 
 
 def _start_time(entry: Entry, command: bytes) -> int:

@@ -1,9 +1,14 @@
-"""Rebuilds a ledger from a backup in a temporary folder, in order to verify, export or restore the backup."""
+"""Rebuilds a ledger from a backup in a temporary folder, in order to verify, export or restore the backup.
+
+A *lazy* rebuild fetches only those segments of history that the replay of the log needs. The restored nodes fetch the
+others later (history_source.py).
+"""
 
 import os
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,6 +19,8 @@ from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.history.archive import derive_all
 from raftpay.history.chain import DERIVED_FOLDER
+from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
+from raftpay.history.missing import is_partial, mark_partial
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.log import MEMBERS
@@ -23,12 +30,39 @@ from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.atomic_files import read_parts, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.journal import JournalOptions
-from raftpay.storage.snapshots import SnapshotResult, SnapshotStore, StateFile, part_name, snapshot_name
+from raftpay.storage.snapshots import (
+    SnapshotHeader,
+    SnapshotResult,
+    SnapshotStore,
+    StateFile,
+    expand_file_lists,
+    has_summaries,
+    is_segment_file,
+    part_name,
+    snapshot_name,
+)
 
 _READ_AT_ONCE: Final = 8
+# If a lazy replay needs this many sealed files, it will probably need most of them.
+_MANY_FILES: Final = 8
+_MUCH_HISTORY: Final = (
+    "The last payments in the log need old history, which is fetched now. If their ids are random, that is all history"
+)
+_NO_SUMMARIES: Final = (
+    "All history must be fetched first, because this snapshot has no summary of it. Release 0.4.0 and earlier wrote "
+    "none, nor does a cluster whose upgrade is held"
+)
 
 # Reads a snapshot or a sealed history file, given its name in the data directory and its digest.
 ReadFile = Callable[[str, str], Iterator[bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class LazyRestore:
+    """Asks for a lazy rebuild from the backup at `url`. `say` is told if much history must be fetched all the same."""
+
+    url: str
+    say: Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +85,8 @@ class RebuiltLedger:
     is_of_majority: bool = False
     # The requests that the log has after `index`, if the rebuild was told to stop early.
     unapplied: tuple[LoggedEvent, ...] = ()
+    # If history is missing: the URL of the backup that has it, and the content of the key file that decrypts it.
+    history_source: tuple[str, bytes] | None = field(default=None, repr=False)
 
 
 @contextmanager
@@ -62,6 +98,7 @@ def rebuild_ledger(
     parts: ReplicaParts | None = None,
     *,
     on_damage: Callable[[str], None] | None = None,
+    lazy: LazyRestore | None = None,
 ) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger that the recipe describes, in a temporary folder that is removed when the context ends.
 
@@ -74,7 +111,7 @@ def rebuild_ledger(
     with ExitStack() as opened:
         while True:
             try:
-                replica = opened.enter_context(_begun(backups, recipe, scratch, sizes, parts))
+                replica = opened.enter_context(_begun(backups, recipe, scratch, sizes, parts, lazy=lazy))
                 break
             except CorruptionError as error:
                 if on_damage is None or recipe.older is None:
@@ -90,7 +127,9 @@ def rebuild_ledger(
             # An entry cannot be undone, so the replay begins again. The history on disk is used as it is.
             replica.close()
             recipe = replace(recipe, index=last)
+            read_missing = replica.archive.read_missing
             replica = opened.enter_context(closing(_open(replica.disk, recipe.cluster_id, sizes, parts)))
+            replica.archive.read_missing = read_missing
         term, index = (0, 0) if recipe.snapshot is None else (recipe.snapshot.term, recipe.snapshot.index)
         _compare(replica, recipe, index, differences)
         members = b"" if replica.snapshots.newest is None else replica.snapshots.newest.header.members
@@ -102,9 +141,10 @@ def rebuild_ledger(
             term = entry.term
         for difference in differences.values():
             raise difference
-        yield RebuiltLedger(
-            recipe.cluster_id, recipe.bootstrap_id, recipe.index, term, replica.ledger.time, replica, members
-        )
+        run_steps(replica.archive.finish())
+        source = (lazy.url, backups.objects.keys.reading_file()) if lazy and replica.archive.is_partial else None
+        ledger = recipe.cluster_id, recipe.bootstrap_id, recipe.index, term, replica.ledger.time
+        yield RebuiltLedger(*ledger, replica, members, history_source=source)
 
 
 def _index_before(backups: BackupRepository, recipe: RestoreRecipe, replica: Replica, transfer_id: str) -> int | None:
@@ -127,14 +167,68 @@ def _read(backups: BackupRepository, recipe: RestoreRecipe, name: str, digest: s
         downloads.remove(digest)
 
 
-def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: ReadFile) -> None:
-    """Copy a snapshot and its sealed history files into a data directory, using `read`. Raises CorruptionError."""
+class _MissingFiles:
+    """Downloads the sealed files that a lazy replay asks for. `files` lists all of them.
+
+    A random id may be in any segment, so the replay then asks for one after the other, beginning with the newest. Once
+    it has asked for many, the next ones are downloaded ahead.
+    """
+
+    def __init__(self, read: ReadFile, files: Iterable[StateFile], say: Callable[[str], None]) -> None:
+        self._read, self._say = read, say
+        self._files = sorted(files, key=lambda file: file.name)
+        self._asked: set[StateFile] = set()
+        self._ahead: dict[StateFile, bytes] = {}
+
+    def content(self, file: StateFile) -> bytes:
+        self._asked.add(file)
+        if len(self._asked) == _MANY_FILES:
+            self._say(_MUCH_HISTORY)
+        if file not in self._ahead:
+            end = bisect_right(self._files, file.name, key=lambda other: other.name)
+            older = self._files[max(0, end - _READ_AT_ONCE) : end] if len(self._asked) >= _MANY_FILES else []
+            some = [other for other in older if other not in self._asked]
+            contents = parallel_map(self._try_download, some)
+            self._ahead = {other: data for other, data in zip(some, contents, strict=True) if data is not None}
+        return self._ahead.pop(file, None) or b"".join(self._read(file.name, file.digest.hex()))
+
+    def _try_download(self, file: StateFile) -> bytes | None:
+        try:
+            return b"".join(self._read(file.name, file.digest.hex()))
+        except CorruptionError:
+            return None  # The replay may not need this file. If it does, it downloads the file again, and fails then.
+
+
+def fetch_state(
+    disk: Disk,
+    cluster_id: str,
+    snapshot: SnapshotObject,
+    read: ReadFile,
+    *,
+    is_lazy: bool = False,
+    on_eager: Callable[[str], None] = lambda _message: None,
+) -> SnapshotHeader:
+    """Copy a snapshot and the files that it names into a data directory, using `read`. Raises CorruptionError.
+
+    With `is_lazy`, the segments of history are left out if the snapshot has their summaries. If it has none,
+    `on_eager` receives a message.
+    """
     snapshots = SnapshotStore.open(disk, cluster_id)
     part = part_name(bytes.fromhex(snapshot.digest))
     run_steps(write_file(disk, part, read(snapshot_name(snapshot.index, snapshot.term), snapshot.digest)))
-    lacking: list[StateFile] = []
-    run_steps(snapshots.lacking(part, lacking))
-    while lacking:
+    header = snapshots.header_of(part)
+    if is_lazy and not has_summaries(header.files):
+        is_lazy = False
+        if any(file.name.startswith(f"{ARCHIVE_FOLDER}/") for file in header.files):
+            on_eager(_NO_SUMMARIES)
+
+    def find_lacking() -> list[StateFile]:
+        found: list[StateFile] = []
+        run_steps(snapshots.lacking(part, found))
+        return [file for file in found if not (is_lazy and is_segment_file(file.name))]
+
+    # Some fetched files are lists of further files, so what is missing is checked again after each round.
+    while lacking := find_lacking():
         for first in range(0, len(lacking), _READ_AT_ONCE):
             # Fetch several files at once, because there may be thousands and a remote store is slow to answer. Each
             # file is small enough to keep in memory.
@@ -144,10 +238,8 @@ def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: Rea
                 fetched = part_name(file.digest)
                 run_steps(write_file(disk, fetched, parts))
                 run_steps(snapshots.receive_file(fetched, file))
-        # Some fetched files are lists of further files, so check again what is missing.
-        lacking = []
-        run_steps(snapshots.lacking(part, lacking))
     run_steps(snapshots.receive(part, snapshot.index, snapshot.term, SnapshotResult()))
+    return header
 
 
 def copy_state(source: Disk, disk: Disk, cluster_id: str, snapshot: SnapshotObject) -> None:
@@ -155,7 +247,11 @@ def copy_state(source: Disk, disk: Disk, cluster_id: str, snapshot: SnapshotObje
 
     The indexes could be rebuilt from the history files, but that would take longer than all the copying.
     """
-    fetch_state(disk, cluster_id, snapshot, lambda name, _digest: read_parts(source, name))
+    if lacks_history := is_partial(source):
+        disk.make_folder(ARCHIVE_FOLDER)
+        for name in (f"{ARCHIVE_FOLDER}/{name}" for name in source.list(ARCHIVE_FOLDER)):
+            run_steps(write_file(disk, name, read_parts(source, name)))
+    fetch_state(disk, cluster_id, snapshot, lambda name, _digest: read_parts(source, name), is_lazy=lacks_history)
     disk.make_folder(DERIVED_FOLDER)
     for name in source.list(DERIVED_FOLDER):
         _copy(source, disk, f"{DERIVED_FOLDER}/{name}")
@@ -180,24 +276,34 @@ def _begun(
     recipe: RestoreRecipe,
     scratch: Path | None,
     sizes: WindowSizes,
-    parts: ReplicaParts | None = None,
+    parts: ReplicaParts | None,
+    *,
+    lazy: LazyRestore | None,
 ) -> Iterator[Replica]:
     """Open a replica in a temporary folder, loaded with the snapshot from which the recipe starts."""
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
-        disk = RealDisk(Path(folder))
-        if recipe.snapshot is not None:
-            fetch_state(disk, recipe.cluster_id, recipe.snapshot, partial(_read, backups, recipe))
-            # Skip indexing if the caller gave `parts`, whose history format `derive_all` may not understand.
-            if parts is None:
-                derive_all(disk.root, recipe.cluster_id)
+        disk, read, files = RealDisk(Path(folder)), partial(_read, backups, recipe), list[StateFile]()
+        if recipe.snapshot is not None and lazy is not None:
+            files = fetch_state(disk, recipe.cluster_id, recipe.snapshot, read, is_lazy=True, on_eager=lazy.say).files
+        elif recipe.snapshot is not None:
+            files = fetch_state(disk, recipe.cluster_id, recipe.snapshot, read).files
+        segments = [file for file, _ in expand_file_lists(disk, files) if is_segment_file(file.name)]
+        if lazy is not None and has_summaries(files):
+            run_steps(mark_partial(disk, files))
+        elif segments and parts is None:  # The caller's `parts` may have a format that `derive_all` does not know.
+            derive_all(disk.root, recipe.cluster_id)
         with closing(_open(disk, recipe.cluster_id, sizes, parts)) as replica:
+            if lazy is not None:
+                replica.archive.read_missing = _MissingFiles(read, segments, lazy.say).content
             yield replica
 
 
 def _open(disk: Disk, cluster_id: str, sizes: WindowSizes, parts: ReplicaParts | None) -> Replica:
-    return Replica.open(
-        disk, ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes), parts
-    )
+    options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
+    replica = Replica.open(disk, options, parts)
+    # A restored cluster has the newest command version, so its first backup can be restored lazily too.
+    replica.machine.names_summaries = True
+    return replica
 
 
 def _seal(replica: Replica) -> None:

@@ -174,15 +174,19 @@ def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) 
 def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile]) -> None:
     """Upload the files that are missing or incomplete in the backup. Raises DamagedFileError and StorageError.
 
-    Raises HistoryMissingError if the backup lacks a file that this node has not fetched yet.
+    Raises HistoryMissingError if the backup lacks a file that this node has not fetched yet. The segments that it has
+    are uploaded first, so that the backup becomes complete soon after the node does.
     """
-    for name in incomplete_files(files, stored_pieces(backups, files)):
-        if is_segment_file(own := files[name].name) and not disk.exists(own) and is_partial(disk):
-            raise HistoryMissingError(number_in(own), f"the backup lacks {own}, which this node has not fetched yet")
+    names, may_lack_segments = incomplete_files(files, stored_pieces(backups, files)), is_partial(disk)
+    segments = [name for name in names if may_lack_segments and is_segment_file(files[name].name)]
+    absent = {name: files[name].name for name in segments if not disk.exists(files[name].name)}
+    for name in [name for name in segments if name not in absent] if absent else names:
         try:
             backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
         except CorruptionError as error:
             raise DamagedFileError(files[name].name, str(error)) from error
+    for own in absent.values():
+        raise HistoryMissingError(number_in(own), f"the backup lacks {own}, which this node has not fetched yet")
 
 
 def put_snapshot(

@@ -7,13 +7,14 @@ cannot go stale.
 """
 
 import asyncio
+import logging
 from contextlib import closing
 from functools import partial
 from typing import Final
 
 from raftpay.backup.environment import REAL_ENVIRONMENT
 from raftpay.backup.keys import BackupKeys
-from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.backup.takeover_records import SuccessorRecord, successor_chain
 from raftpay.backup.worker import StoreWorker
@@ -30,6 +31,8 @@ from raftpay.storage.directory import DataDirectory, DirectorySwap
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import is_standby_of, save_standby_key, save_standby_source, standby_key_path
 
+logger = logging.getLogger("raftpay.node")
+
 _LIVE: Final = (
     "this cluster has the live ledger: no other one has taken over from it. Name the other site's file with --config"
 )
@@ -37,6 +40,7 @@ _HELD: Final = (
     "its upgrade is held, and the new standby could not go back to the old release. Run `raftpay upgrade finish` with "
     "this file first. To keep the way back, restore this standby with the old release instead"
 )
+_PREPARING: Final = ("prepare", "prepare_lazily")
 _SIZES: Final = WindowSizes()
 # A node answers a rejoin request after at most this long. Unfinished work continues, and the caller asks again.
 _ANSWER_S: Final = 2.0
@@ -71,7 +75,7 @@ class NodeRejoin:
         """
         if self.restart.done():
             return None
-        if asked.step == "prepare" and self._raft.upgrade_holders:
+        if asked.step in _PREPARING and self._raft.upgrade_holders:
             raise Rejected(_HELD)
         if self._running is None or (self._running[0] != asked and self._running[1].done()):
             self._running = asked, asyncio.create_task(self._run(asked))
@@ -108,12 +112,12 @@ class NodeRejoin:
         is_following = is_standby and self._has_source()
         if asked.step != "look" and asked.live != live.bootstrap_id:
             raise Rejected("another cluster has taken over meanwhile. Run this again")
-        if asked.step == "prepare" or (asked.step == "commit" and own != asked.founding_id):
+        if asked.step in _PREPARING or (asked.step == "commit" and own != asked.founding_id):
             # A standby that has a leader could be promoted at any moment, so its data must not be replaced.
             if is_standby and self._raft.leader is not None:
                 raise Rejected("it is the standby of the live ledger already")
             is_following = False
-        if asked.step == "prepare":
+        if asked.step in _PREPARING:
             self._prepare(asked)
         elif asked.step == "commit" and not is_following:
             self._has_changed = self._commit(asked)
@@ -169,7 +173,8 @@ class NodeRejoin:
             history = backups.history(cluster_id, asked.live, is_whole=False)
             if history.cut_off:
                 raise Rejected(f"{history.cut_off}. Run `raftpay backup now` at the live site, then this again")
-            with rebuild_ledger(backups, history.recipe(asked.index), draft.path, _SIZES) as state:
+            lazy = LazyRestore(self._source, logger.warning) if asked.step == "prepare_lazily" else None
+            with rebuild_ledger(backups, history.recipe(asked.index), draft.path, _SIZES, lazy=lazy) as state:
                 fill_disks({name: draft.disk}, members, state, is_standby=True)
                 note_origin(draft.disk, state)
             draft.assign(cluster_id, name)

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftpay.backup.rebuild import RebuiltLedger, copy_state, rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, copy_state, rebuild_ledger
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
@@ -24,7 +24,13 @@ from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
 from raftpay.storage.journal_format import cluster_hash
-from raftpay.storage.marker_files import save_origin_nodes, save_recovered, save_restore_point, save_synchronous_origin
+from raftpay.storage.marker_files import (
+    save_history_source,
+    save_origin_nodes,
+    save_recovered,
+    save_restore_point,
+    save_synchronous_origin,
+)
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 
 
@@ -38,6 +44,8 @@ class RestoreSummary:
     transfers: int
     # The ids of the pending transfers that will expire as soon as the ledger is opened, earliest first.
     due: list[str]
+    # How many segments of history the nodes have yet to fetch from the backup.
+    missing_segments: int = 0
 
 
 def preview(
@@ -63,14 +71,15 @@ def restore(
     on_damage: Callable[[str], None] | None = None,
     is_copy: bool = False,
     point: str = "",
+    lazy: LazyRestore | None = None,
 ) -> RestoreSummary:
     """Restore a backup into the data directories of a new cluster.
 
-    `on_damage` is passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the errors of
-    `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
+    `on_damage` and `lazy` are passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the
+    errors of `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
     """
     state = rebuild_ledger(
-        backups, recipe, scratch_folder(next(iter(config.nodes.values())).data), sizes, on_damage=on_damage
+        backups, recipe, scratch_folder(next(iter(config.nodes.values())).data), sizes, on_damage=on_damage, lazy=lazy
     )
     return restore_into(recipe.cluster_id, state, config, now_ns, is_copy=is_copy, point=point)
 
@@ -158,6 +167,8 @@ def fill_disks(
     snapshot = _write_snapshot(state, members)
     for name, disk in disks.items():
         _fill(disk, members[name].incarnation or draw(name), new_id, state, snapshot)
+        if state.history_source is not None:
+            save_history_source(disk, *state.history_source)
         if machine.origin_synchronous_term and state.committed_end is None:
             save_synchronous_origin(disk)
 
@@ -197,7 +208,7 @@ def _fill(disk: Disk, incarnation: int, new_id: int, state: RebuiltLedger, snaps
 
 
 def summarize(state: RebuiltLedger, now_ns: int) -> RestoreSummary:
-    ledger = state.replica.ledger
+    ledger, missing = state.replica.ledger, len(state.replica.archive.sealed.missing)
     return RestoreSummary(
-        state.index, state.complete_until, ledger.account_count, ledger.transfer_count, ledger.due(now_ns)
+        state.index, state.complete_until, ledger.account_count, ledger.transfer_count, ledger.due(now_ns), missing
     )

@@ -287,7 +287,8 @@ class ArmStandby(Request, frozen=True):
 class Rejoin(Request, frozen=True):
     """Carries out one step of `raftpay standby rejoin`, which turns this cluster into a standby of the live one."""
 
-    step: Literal["look", "prepare", "commit"]
+    # `prepare_lazily` is like `prepare`, but leaves old history in the backup, for the node to fetch while it runs.
+    step: Literal["look", "prepare", "prepare_lazily", "commit"]
     # The content of the key file that decrypts the backup.
     identity: Annotated[bytes, Meta(max_length=4096)] = b""
     # The node restores the backup of the cluster with the bootstrap id `live`, up to the log entry `index`.

@@ -35,12 +35,19 @@ from raftpay.server.sampler import Sampler
 from raftpay.server.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
-from raftpay.storage.marker_files import is_standby_of, may_be_standby, record_leased_target, standby_key_path
+from raftpay.storage.marker_files import (
+    has_history_source,
+    is_standby_of,
+    may_be_standby,
+    record_leased_target,
+    standby_key_path,
+)
 from raftpay.wire.limits import spare_files
 from raftpay.wire.tls import NodeTls
 
 # The backup and failover modules are imported only if configured, because their libraries cost time and memory.
 if TYPE_CHECKING:
+    from raftpay.backup.history_source import BackupSource
     from raftpay.backup.log_shipper import LogShipper
     from raftpay.backup.tail_shipper import TailShipper
     from raftpay.backup.worker import StoreWorker
@@ -98,6 +105,7 @@ class Node:
         self.inheriting: Takeover | None = None
         self.following: StandbyFollower | None = None
         self.promoting: AutoPromoter | None = None
+        self._history_source = _make_history_source(replica, parts.environment)
         self._leaving: list[StoreWorker] = []
         # `start` creates the sampler, which measures the node every second. Simulated nodes have none.
         self.sampler: Sampler | None = None
@@ -187,6 +195,8 @@ class Node:
         """Listen to peers and clients, then start the backup and standby tasks. Raises ConfigError for a busy port."""
         service = self.service
         host = ServerRaftHost(self.replica, self.fence, self.tail, service.lifecycle, service.group_commit)
+        if self._history_source is not None:
+            self._history_source.start()
         await self.replica.start(host)
         address = self.node_config.client_listen or self.node_config.client
         await self.rpc_server.start(address, self.tls)
@@ -270,7 +280,7 @@ class Node:
         self.service.group_commit.abandon()
         await self.rpc_server.stop()
         tasks = self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.rejoining, self.sampler
-        for task in (self.service.synchronous_backup, self.tail, *tasks):
+        for task in (self.service.synchronous_backup, self.tail, self._history_source, *tasks):
             if task is not None:
                 await task.stop()
         for worker in self._leaving:
@@ -282,6 +292,14 @@ class Node:
         """Wait until the Raft engine stops after a fatal error, and return it. On a healthy node this never returns."""
         # Shield `failure` from cancellation. A cancelled future counts as done, which would stop the engine.
         return await asyncio.shield(self.raft.failure)
+
+
+def _make_history_source(replica: Replica, environment: BackupEnvironment) -> "BackupSource | None":
+    if not has_history_source(replica.disk):
+        return None
+    from raftpay.backup import history_source  # noqa: PLC0415 - slow to load
+
+    return history_source.BackupSource(replica, environment)
 
 
 def _make_rejoin(replica: Replica, config: ClusterConfig, name: str) -> "NodeRejoin | None":

@@ -33,6 +33,7 @@ from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionErr
 from raftpay.storage.atomic_files import read_whole, save_durably, temporary_name
 from raftpay.storage.disk import RealDisk, storage_error
 from raftpay.storage.journal_format import REBUILD_ADVICE
+from raftpay.storage.marker_files import forget_history_key
 from raftpay.storage.ownership import inherit_owner_below, make_folders, open_or_create
 
 FORMAT_VERSION = 1
@@ -255,6 +256,7 @@ class DirectorySwap:
             os.close(lock)
 
     def _put_aside(self) -> None:
+        forget_history_key(self._disk)
         for name in sorted(contents(self._path), key=lambda name: name != IDENTITY_NAME):
             if not name.startswith(_PREFIX):
                 self._disk.make_folder(_OLD)

@@ -12,10 +12,13 @@
 - `standby-source` and `backup.identity` make a node a standby although its cluster file has no [standby] section.
   `raftpay standby rejoin` writes them, because a node must not edit that file. They count only while the [backup]
   section names the same target.
+- `history-source` and `history.identity` are left by a lazy restore. They have the URL of the backup from which the
+  node fetches its history, and the key that decrypts it. The node removes them when it has all history.
 - `leased-targets` lists the backup targets in which this node might have a lease, one URL per line (failover/fence.py).
 """
 
 import logging
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -129,6 +132,45 @@ def is_standby_of(disk: Disk, target: str) -> bool:
 
 def standby_key_path(disk: RealDisk) -> Path | None:
     return disk.root / _STANDBY_KEY_NAME if disk.exists(_STANDBY_KEY_NAME) else None
+
+
+HISTORY_SOURCE_NAME: Final = "history-source"
+HISTORY_KEY_NAME: Final = "history.identity"
+
+
+def save_history_source(disk: Disk, url: str, key: bytes) -> None:
+    """Record where the missing history is. `key` is the content of a key file, or b"" if there is no encryption."""
+    # Stores ignore a query, and a user may have put credentials there.
+    save_durably(disk, HISTORY_SOURCE_NAME, f"{re.split('[?#]', url)[0]}\n".encode())
+    if key:
+        save_durably(disk, HISTORY_KEY_NAME, key)
+
+
+def has_history_source(disk: Disk) -> bool:
+    return disk.exists(HISTORY_SOURCE_NAME) or disk.exists(HISTORY_KEY_NAME)
+
+
+def read_history_source(disk: Disk) -> str:
+    """Return the URL of the backup that has the missing history, or "" if none is recorded."""
+    found = read_whole(disk, HISTORY_SOURCE_NAME) if disk.exists(HISTORY_SOURCE_NAME) else b""
+    return found.decode(errors="replace").strip()
+
+
+def read_history_key(disk: Disk) -> bytes:
+    return read_whole(disk, HISTORY_KEY_NAME) if disk.exists(HISTORY_KEY_NAME) else b""
+
+
+def forget_history_key(disk: Disk) -> None:
+    """Durably remove the key. Call this also before a directory is set aside, where no node would ever remove it."""
+    if disk.exists(HISTORY_KEY_NAME):
+        disk.remove(HISTORY_KEY_NAME)
+        disk.fsync_folder()
+
+
+def forget_history_source(disk: Disk) -> None:
+    forget_history_key(disk)
+    if disk.exists(HISTORY_SOURCE_NAME):
+        disk.remove(HISTORY_SOURCE_NAME)
 
 
 LEASED_TARGETS_NAME: Final = "leased-targets"

@@ -11,14 +11,21 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.ledger import Account, Transfer
+from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import NO_OP
+from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.server.requests import check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
-from tests.replica.test_replay import CLUSTER, OPTIONS, SIZES, command, write_snapshot
+from raftpay.storage.journal_format import cluster_hash
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
+from tests.replica.test_replay import CLUSTER, OPTIONS, command
+from tests.replica.test_replay import SIZES as NODE_SIZES
 
 BOOTSTRAP_ID = 7
+# With groups this small, snapshots have table files.
+SIZES = msgspec.structs.replace(NODE_SIZES, group_accounts=2)
 # Entry 2 opens the accounts. Entry FIRST + n has batch n, whose transfers have the times from STEP_NS * (n + 1) on.
 FIRST, STEP_NS = 3, 10_000
 
@@ -53,11 +60,16 @@ def batch(number: int) -> list[Transfer]:
 
 
 def back_up(
-    path: Path, backups: BackupRepository, batches: Iterable[Sequence[Transfer]], *, snapshot_every: int
+    path: Path,
+    backups: BackupRepository,
+    batches: Iterable[Sequence[Transfer]],
+    *,
+    snapshot_every: int,
+    has_summaries: bool = False,
 ) -> dict[int, str]:
     """Apply the batches in a data directory, and back it up after each snapshot and at the end.
 
-    Returns the ledger's digest after each entry.
+    Without `has_summaries` the backup is like one of release 0.4.0. Returns the ledger's digest after each entry.
     """
     accounts = check_create_accounts(msgspec.msgpack.encode([Account("alice", "EUR"), Account("bob", "EUR")]))
     payloads = [command(1_000, accounts)]
@@ -68,6 +80,7 @@ def back_up(
         closing(DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")) as directory,
         closing(Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica,
     ):
+        replica.machine.names_summaries = has_summaries
         replica.journal.append(1, 1, NO_OP)
         for index, payload in enumerate(payloads, 2):
             replica.journal.append(index, 1, payload)
@@ -78,7 +91,8 @@ def back_up(
                 replica.ledger.drop_before(segment.number + 1)
             if index % snapshot_every == 0:
                 snapshot = replica.machine.snapshot()
-                write_snapshot(replica.snapshots, index, snapshot.files, snapshot.chunks())
+                header = SnapshotHeader(cluster_hash(CLUSTER), index, 1, encode_members({}), [])
+                run_steps(write_snapshot(replica.snapshots, header, snapshot, SnapshotResult()))
                 snapshot.release()
             if index % snapshot_every == 0 or index == len(payloads) + 1:
                 replica.journal.sync()

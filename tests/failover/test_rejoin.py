@@ -11,7 +11,7 @@ from raftpay.admin.rejoin import SiteRejoin
 from raftpay.backup.keys import make_key_files
 from raftpay.config import load, render_local
 from raftpay.errors import NotCommitted, Rejected
-from raftpay.failover.restore import first_members
+from raftpay.failover.host_restore import first_members
 from raftpay.lab.drills.system.shop import fetch
 from raftpay.lab.drills.system.sites import wait_until
 from raftpay.local.cluster import LocalCluster

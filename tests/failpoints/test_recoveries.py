@@ -1,4 +1,4 @@
-"""Some of the steps at which `make faults` kills a restore and a forced recovery."""
+"""Some of the steps at which `make faults` kills restores and a forced recovery."""
 
 import subprocess
 import sys

@@ -18,7 +18,7 @@ import msgspec
 from raftpay.admin.probe import ask_all, is_listening
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR
 from raftpay.backup.points import index_at, rebuild_before
-from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.backup.stores.store import open_store
 from raftpay.config import ClusterConfig, parse, render_local
@@ -77,6 +77,7 @@ class _RestoreArgs:
     to_time: str | None
     before: str | None
     founding: str | None
+    is_lazy: bool
     node: str | None
     join: str | None
     dry_run: bool
@@ -122,6 +123,9 @@ class _RestoreArgs:
 @click.option(
     "--founding", metavar="HEX", help="The bootstrap id, as `backup list` shows it. [default: the active cluster's]"
 )
+@click.option(
+    "--lazy", "is_lazy", is_flag=True, help="Leave old history in the backup, for the nodes to fetch while they run."
+)
 @click.option("--node", metavar="NAME", help="Fill only this node's directory. The output has a ticket for --join.")
 @click.option("--join", metavar="TICKET", help="With --node, on each further host: restore what the first one did.")
 @click.option("--dry-run", is_flag=True, help="Rebuild the ledger and describe it, but write no data directory.")
@@ -134,6 +138,9 @@ def restore(settings: CliSettings, /, **options: Any) -> int:  # The type is Any
 
     Everything that was backed up is restored, unless a point in time is given. The nodes may have other names and
     addresses than before, and there may be five instead of three; the cluster id stays.
+
+    With --lazy the ledger can take payments long before its history has arrived. A request that needs missing history
+    waits, or is refused without spending its id. That includes every payment whose id is random.
 
     \b
     raftpay restore --from file:///mnt/backup/raftpay --copy --into test-copy
@@ -202,11 +209,12 @@ def _rebuilding(
     """Return a context that yields the ledger at the point that the options name."""
     node = next(iter(config.nodes.values())) if host is None else host.node
     scratch, ticket = None if args.dry_run else scratch_folder(node.data), args.ticket
+    lazy = LazyRestore(args.url, say) if args.is_lazy else None
     if ticket is not None:
         index = ticket.index
     elif args.before is not None:
         say("Searching the backup for that transfer")
-        return rebuild_before(backups, history, args.before, scratch, _SIZES, on_damage=say)
+        return rebuild_before(backups, history, args.before, scratch, _SIZES, on_damage=say, lazy=lazy)
     elif args.to_time is not None:
         index = index_at(backups, history, parse_time_ns(args.to_time))
     else:
@@ -214,7 +222,7 @@ def _rebuilding(
     recipe = history.recipe(index)
     if host is not None and ticket is None:
         say(f"The other hosts can begin now, with --join {host.ticket(history.bootstrap_id, index)}")
-    return rebuild_ledger(backups, recipe, scratch, _SIZES, on_damage=say)
+    return rebuild_ledger(backups, recipe, scratch, _SIZES, on_damage=say, lazy=lazy)
 
 
 def _host_advice(host: HostRestore, ticket: str) -> str:
@@ -225,6 +233,12 @@ def _host_advice(host: HostRestore, ticket: str) -> str:
 def _next_steps(
     args: _RestoreArgs, config: ClusterConfig, history: BackupHistory, restored: RestoreSummary
 ) -> Iterator[str]:
+    if restored.missing_segments and not args.dry_run:
+        key = " Until then, their data directories have the key that decrypts it." * (args.identity is not None)
+        yield (
+            f"The nodes fetch the remaining history from {args.url} once they run, so they need access to it. Keep "
+            f"that backup until `raftpay status` no longer says that history is missing.{key}"
+        )
     if args.dry_run:
         yield advice(restored, is_restored=False, is_rewound=bool(args.point))
     elif args.is_copy:
@@ -332,6 +346,8 @@ def restored_facts(restored: RestoreSummary) -> Iterator[tuple[str, str]]:
     yield "ledger time", format_time(restored.time)
     yield "accounts", f"{restored.accounts:,}"
     yield "transfers", f"{restored.transfers:,}"
+    if restored.missing_segments:
+        yield "segments of history left to fetch", f"{restored.missing_segments:,}"
     yield "holds that expire when it is opened", f"{len(restored.due):,}"
     if restored.due:
         more = f" and {len(restored.due) - _DUE_SHOWN:,} more" if len(restored.due) > _DUE_SHOWN else ""

@@ -38,8 +38,11 @@ _REJOIN_DEADLINE_S_MIN: Final = 60.0
     metavar="FILE",
     help="backup.identity, if the backup is encrypted. Nodes without [standby] in their file keep a copy.",
 )
+@click.option(
+    "--lazy", "is_lazy", is_flag=True, help="Leave old history in the backup, for the nodes to fetch while they run."
+)
 @pass_settings
-def rejoin(settings: CliSettings, identity: Path | None) -> int:
+def rejoin(settings: CliSettings, identity: Path | None, is_lazy: bool) -> int:
     """Make this cluster the standby of the live ledger, after it or the cluster that it followed was replaced.
 
     Run it once, with this cluster's file, while all its nodes run. Each node restores the backup, moves its old data
@@ -59,7 +62,7 @@ def rejoin(settings: CliSettings, identity: Path | None) -> int:
     if has_rejoined(states):
         code, message = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
     else:
-        states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say)
+        states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say, is_lazy=is_lazy)
         code = settings.mark_done("This cluster is the standby of the live ledger.")
         site.wait_following()
         message = (

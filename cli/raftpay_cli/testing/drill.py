@@ -275,12 +275,19 @@ def _new_node(folder: Path, drill_log: DrillLog) -> None:
 @live_option
 @click.option("--from", "url", metavar="URL", help="Where the backup is.  [default: as in the cluster.toml]")
 @identity_option
+@click.option("--lazy", is_flag=True, help="With --live: restore as `raftpay restore --lazy` does.")
 @payments_option
 @out_option
 @operator_option
 @pass_settings
 def restore(
-    settings: CliSettings, payments: int, live: bool, url: str | None, identity: Path | None, out: Path | None
+    settings: CliSettings,
+    payments: int,
+    live: bool,
+    url: str | None,
+    identity: Path | None,
+    out: Path | None,
+    lazy: bool,
 ) -> int:
     """Lose all disks, and restore the ledger.
 
@@ -290,8 +297,8 @@ def restore(
     memory, and fails if the backup was more than 30 s behind.
     """
     if not live:
-        if url is not None or identity is not None:
-            raise click.UsageError("--from and --identity are about the backup of a cluster in use: add --live")
+        if url is not None or identity is not None or lazy:
+            raise click.UsageError("--from, --identity and --lazy are about the backup of a cluster in use: add --live")
         scope = "All disks of a cluster are lost at once, and its ledger is restored from the backup"
         drill_log = DrillLog("restore", scope, step=payments)
         return _run(settings, drill_log, out, lambda folder: drill_restore(folder, drill_log, say))
@@ -300,14 +307,9 @@ def restore(
         raise ConfigError(f"{config.path} has no section [backup]: name the backup target with --from")
     source = url or (config.backup.target if config.backup else "")
     backups, live_node = open_backups(source, identity), _live_node(view, settings.certificate())
-    drill_log = DrillLog(
-        "restore",
-        "The backup is restored beside the running cluster, as if that had been lost",
-        cluster_id=config.cluster_id,
-        is_live=True,
-        target=source,
-    )
-    return _run(settings, drill_log, out, lambda folder: drill_restore_live(live_node, backups, folder, drill_log))
+    scope = f"The backup is restored{' lazily' * lazy} beside the running cluster, as if that had been lost"
+    drill_log = DrillLog("restore", scope, cluster_id=config.cluster_id, is_live=True, target=source)
+    return _run(settings, drill_log, out, lambda at: drill_restore_live(live_node, backups, at, drill_log, lazy))
 
 
 @drill.command()

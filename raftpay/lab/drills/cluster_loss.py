@@ -16,6 +16,7 @@ from typing import Final
 
 from raftpay.admin.discovery import survey_cluster
 from raftpay.admin.probe import ask_or_raise
+from raftpay.backup.rebuild import LazyRestore
 from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, open_backups
 from raftpay.client import Client, NodeStatus
 from raftpay.config import ClusterConfig, load, render_local
@@ -131,10 +132,15 @@ def verify_and_resend(
 
 
 def restore_into(
-    backups: BackupRepository, recipe: RestoreRecipe, config: ClusterConfig, *, is_copy: bool = False
+    backups: BackupRepository,
+    recipe: RestoreRecipe,
+    config: ClusterConfig,
+    *,
+    is_copy: bool = False,
+    lazy: LazyRestore | None = None,
 ) -> RestoreSummary:
     """Restore the ledger from the backup into the data directories of this cluster configuration."""
-    return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
+    return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy, lazy=lazy)
 
 
 def wait_backed_up(
@@ -227,7 +233,9 @@ def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
         verify_and_resend(payers, found.cluster, drill_log, say, until_ns=max(found.restored.time, safe.ledger_time))
 
 
-def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, drill_log: DrillLog) -> None:
+def drill_restore_live(
+    live: LiveNode, backups: BackupRepository, folder: Path, drill_log: DrillLog, is_lazy: bool = False
+) -> None:
     """Restore a running cluster's backup into a temporary copy, and measure what a loss at this moment would cost."""
     drill_log.struck_at, drill_log.disaster = time.monotonic(), "as if lost now"
     began_ns = time.time_ns()
@@ -239,8 +247,9 @@ def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, 
     # The ledger's time is that of its last entry and may be seconds old, so use the wall clock if that is later.
     now_ns = max(now.ledger_time, began_ns)
     drill_log.ledger = LedgerSize(now.accounts, now.transfers)
+    lazy = LazyRestore(drill_log.target, lambda _message: None) if is_lazy else None
     with recovered(
-        folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config, is_copy=True)
+        folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config, is_copy=True, lazy=lazy)
     ) as found:
         sums = {line.currency: line.debits_posted - found.sums.get(line.currency, 0) for line in totals}
     if (missing := now.transfers - found.restored.transfers) > 0:

@@ -21,11 +21,12 @@ from enum import Enum
 from functools import partial
 from typing import Final
 
-from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, rebuild_ledger
 from raftpay.backup.repository import BackupRepository
 from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.history.archive import Archive
+from raftpay.lab.sim.instrumented_parts import WatchedArchive
 from raftpay.lab.sim.invariants import RaftInvariants
 from raftpay.lab.sim.linearizability import ANSWERED, CLOCK_RATE_ERROR_MAX, RequestHistory
 from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine
@@ -130,6 +131,8 @@ class BackupScenario:
     suspend: SuspendKind | None = None
     # Whether each host of the successor restores for itself, so that the cluster begins with one voter.
     is_by_host: bool = False
+    # Whether the successor is restored without its history, and fetches that from the store while it runs.
+    is_lazy: bool = False
 
     @property
     def has_standby(self) -> bool:
@@ -168,6 +171,7 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
         quiet_period=rng.choice([None, None, QuietPeriod.FULL, QuietPeriod.OUTAGE, QuietPeriod.PAUSE]),
         suspend=rng.choice([None, None, None, *SuspendKind]),
         is_by_host=rng.random() < 0.4,
+        is_lazy=rng.random() < 0.4 and not is_kept,
     )
 
 
@@ -200,6 +204,12 @@ class BackupSite:
     @property
     def is_used(self) -> bool:
         return self.backup is not None or self.standby is not None
+
+
+class _RestoredArchive(Archive):
+    """The archive of a restore. It groups segments as the nodes do, because it must read their lists and summaries."""
+
+    list_segments = WatchedArchive.list_segments
 
 
 class SimBackup:
@@ -307,7 +317,9 @@ class SimBackup:
             yield None if isinstance(state, str) else state.replica.ledger
 
     @contextmanager
-    def rebuilt(self, objects: dict[str, bytes], *, accepts_gap: bool = True) -> Iterator[RebuiltLedger | str]:
+    def rebuilt(
+        self, objects: dict[str, bytes], *, accepts_gap: bool = True, is_lazy: bool = False
+    ) -> Iterator[RebuiltLedger | str]:
         """Yield the newest ledger that these backup objects give, or the error message if `raftpay restore` would fail.
 
         With `accepts_gap`, a gap in the backed-up log is no error: the restore stops at the gap.
@@ -317,7 +329,7 @@ class SimBackup:
         )
         loop = ConnectedLoop(Sockets(self._schedule, random.Random(0)), "", rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing runs on it
         parts = ReplicaParts(
-            archive=partial(Archive.open, store=PlainStore()),
+            archive=partial(_RestoredArchive.open, store=PlainStore()),
             machine=partial(
                 WatchedMachine, process=SimProcess("a restore", loop, NEXT_COMMAND_VERSION), invariants=self._invariants
             ),
@@ -329,9 +341,9 @@ class SimBackup:
                 if history.cut_off and not accepts_gap:
                     raise Rejected(history.cut_off)
                 index = history.reach(next(iter(history.snapshots), None)).index if accepts_gap else history.end
-                recipe = history.recipe(index)
+                recipe, lazy = history.recipe(index), LazyRestore(TARGET, _ignore) if is_lazy else None
                 state = opened.enter_context(
-                    rebuild_ledger(backups, recipe, None, self._sizes, parts, on_damage=_ignore)
+                    rebuild_ledger(backups, recipe, None, self._sizes, parts, on_damage=_ignore, lazy=lazy)
                 )
             except (Rejected, CorruptionError) as error:
                 state = str(error)
@@ -382,5 +394,5 @@ class SimBackup:
             )
 
 
-def _ignore(_damage: str) -> None:
-    """Ignore a damaged snapshot. The real command prints a warning and continues with an older snapshot."""
+def _ignore(_message: str) -> None:
+    """Ignore what the real command prints before it goes on, such as a warning about a damaged snapshot."""

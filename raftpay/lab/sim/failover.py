@@ -14,7 +14,8 @@ These rules must hold:
    loss, and `raftpay reconcile` lists exactly what is missing.
 3. With a lease, all missing writes were acknowledged within one lease period, unless the store lost log blocks.
 4. A corrupted standby ledger is noticed.
-5. The successor obeys every rule of a normal cluster, serving the same payers.
+5. The successor obeys every rule of a normal cluster, serving the same payers. That holds also if it was restored
+   lazily. It must then get all history in the end, and forget where that came from.
 
 armed_standby.py covers a standby that promotes itself, and synchronous_checks.py a backup that must lose nothing.
 """
@@ -47,9 +48,12 @@ from raftpay.protocol import EpochInfo
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
 from raftpay.replica.epochs import Epoch
+from raftpay.storage.marker_files import has_history_source
 
 NODES: Final = 3
 FILLED_S: Final = 1.5
+# A lazy restore, and the takeover after it, come this much later, so that there is history to leave in the backup.
+LAZY_DELAY_S: Final = 1.5
 SWITCHED_S: Final = (3.0, 5.0)
 # The primary is lost at a time in this range. That is earlier than a switchover, to leave time for the lease to expire.
 DISASTER_S: Final = (2.0, 3.0)
@@ -94,6 +98,8 @@ class SimStandby:
         self.epoch: EpochInfo | None = None
         # True if the successor is restored once and then opened with `raftpay open`, instead of being a standby.
         self.is_restored = backup.scenario.ending is ScenarioEnding.RESTORE
+        # How many segments of history the successor's restore has left in the backup.
+        self.missing_at_start = 0
         self._programs: list[ClientProcess] = []
         self._begun, self._has_drift = BOOTSTRAPPED, False
         # `_is_wrong` is true while the successor's ledger differs from the primary's and nobody has noticed.
@@ -147,9 +153,11 @@ class SimStandby:
             # Keep the backup store healthy for now, so that there is a backup to fill the standby from.
             self._backup.route.is_sound = True
             if not self.is_restored:
-                self._schedule.after(FILLED_S, self._fill)
+                self._schedule.after(FILLED_S + LAZY_DELAY_S * self._scenario.is_lazy, self._fill)
+            if self._scenario.is_lazy:
+                self._schedule.after(FILLED_S, self._ship_snapshots)
             times_s = DISASTER_S if self._scenario.accepts_loss else SWITCHED_S
-            self._schedule.after(self._rng.uniform(*times_s), self._strike)
+            self._schedule.after(self._rng.uniform(*times_s) + LAZY_DELAY_S * self._scenario.is_lazy, self._strike)
 
     def close(self) -> None:
         if self.cluster is not None:
@@ -159,9 +167,20 @@ class SimStandby:
 
     # ---- restoring the successor from the backup
 
+    def _ship_snapshots(self) -> None:
+        """Keep the backup's snapshot recent, because a lazy restore leaves out only the history before it."""
+        for process in (member.process for member in self._first.members):
+            shipping = process.node.shipping if process is not None and process.is_open else None
+            if process is not None and shipping is not None and shipping.info.is_shipping:
+                process.loop.deliver(shipping.request_snapshot)
+        if self.cluster is None and not self._programs:
+            self._schedule.after(2 * RETRY_S, self._ship_snapshots)
+
     def _fill(self) -> None:
         """Restore the successor's data directories from the backup and start its nodes. On failure, retry later."""
-        with self._backup.rebuilt(self._backup.objects, accepts_gap=self.is_restored) as state:
+        with self._backup.rebuilt(
+            self._backup.objects, accepts_gap=self.is_restored, is_lazy=self._scenario.is_lazy
+        ) as state:
             cluster = None if isinstance(state, str) else self._try_fill(state)
         if cluster is None:
             # A primary that is cut off from the store cannot repair its backup, so the operator undeletes lost objects.
@@ -200,6 +219,7 @@ class SimStandby:
         )
         for member in cluster.members if self._has_drift else ():
             member.clock_drift = DRIFT
+        self.missing_at_start = len(state.replica.archive.sealed.missing)
         self._begun = state.index, state.replica.machine.epoch
         self._trace.note("restored" if self.is_restored else "standby", state.index, f"is_wrong={self._is_wrong}")
         return cluster
@@ -378,7 +398,9 @@ class SimStandby:
             is_open = any(one.state is not LedgerState.CLOSED and not one.is_empty for one in leaders)
         else:
             is_open = any(process.replica.machine.epoch.is_open for process in running)
-        return ["the first cluster: its ledger is open"] * is_open + self.cluster.unrepaired()
+        successors = [member for member in self.cluster.present() if member.process and member.process.is_open]
+        unfinished = [f"{one.name}: the source of its history" for one in successors if has_history_source(one.disk)]
+        return ["the first cluster: its ledger is open"] * is_open + unfinished + self.cluster.unrepaired()
 
     def check(self, first: Ledger) -> tuple[Ledger, set[str]]:
         """Check the successor against `first`, the ledger of everything that the primary committed.

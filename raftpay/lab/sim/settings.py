@@ -42,8 +42,9 @@ SNAPSHOT_OPTIONS: Final = SnapshotOptions(
     log_bytes_max=4 * 1024, tail_bytes=1024, chunk_bytes=1500, rate_bytes_s=1 << 20, pin_log_bytes_max=64 * 1024
 )
 LONG_TAIL_BYTES: Final = 1 << 20
-# These history sizes make a run move several segments of transfers to disk (SEALED), or none (UNSEALED).
+# These history sizes make a run move several segments of transfers to disk (SEALED, SEALED_EARLY), or none (UNSEALED).
 SEALED: Final = WindowSizes(block_entries=16, segment_entries=64)
+SEALED_EARLY: Final = WindowSizes(block_entries=8, segment_entries=24)
 UNSEALED: Final = WindowSizes(block_entries=512, segment_entries=1 << 16)
 # This history cache fits only one page and the Bloom filters of two segments, so that most reads go to disk.
 TINY_CACHE: Final = HistoryConfig(cache_bytes_max=4096 + 256)
@@ -103,6 +104,11 @@ class SimSettings:
             rng.choice([SEALED, UNSEALED, UNSEALED]), first_number=first_number, group_accounts=group_accounts
         )
         return cls(heartbeat_s, ReplicaOptions(journal, snapshots, scrub, sizes, TINY_CACHE), commit)
+
+    def with_short_segments(self) -> Self:
+        """Return these settings with segments of history so short that a run has several before its failover."""
+        sizes = structs.replace(SEALED_EARLY, first_number=self.replica.sizes.first_number)
+        return replace(self, replica=replace(self.replica, sizes=sizes))
 
     def with_long_log(self) -> Self:
         """Return these settings with a log so long that no entry is compacted away before it is backed up."""

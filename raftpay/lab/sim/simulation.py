@@ -128,9 +128,11 @@ class Simulation:
             first_number=first_number(run.seed),
             group_accounts=group_accounts(run.seed),
         )
+        scenario = run.scenario or draw_scenario(run.seed, is_synchronous=run.is_synchronous)
+        if scenario is not None and scenario.is_lazy:
+            settings = settings.with_short_segments()
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)
-        scenario = run.scenario or draw_scenario(run.seed, is_synchronous=run.is_synchronous)
         self.backup = SimBackup(run.seed, scenario, self.schedule, self.invariants, settings.replica.sizes)
         if self.backup.scenario.has_standby:
             settings = settings.with_long_log()

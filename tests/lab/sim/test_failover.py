@@ -111,3 +111,18 @@ def test_a_switch_loses_nothing_if_the_power_fails_in_both_clusters_after_any_st
     assert step not in left
     assert standby.epoch is not None
     assert (standby.epoch.is_open, standby.epoch.lineage) == (True, 0)
+
+
+@pytest.mark.parametrize("ending", [ScenarioEnding.PROMOTION, ScenarioEnding.RESTORE])
+def test_hosts_that_restore_lazily_vote_without_history_and_answer_as_if_they_had_it(ending: ScenarioEnding) -> None:
+    scenario = BackupScenario(ending=ending, lease_s=LEASE_S, is_stopped=True, is_by_host=True, is_lazy=True)
+
+    # Whether a run has history to leave out depends on its requests, so the first seed that has is taken.
+    for seed in range(4, 12):
+        simulation = Simulation(SimPlan(seed, requests=150, kinds=(), scenario=scenario))
+        run(simulation)
+        if simulation.standby.cluster.world.invariants.counts.partial_voters:
+            break
+
+    assert simulation.standby.missing_at_start
+    assert simulation.standby.cluster.world.invariants.counts.partial_voters

@@ -1,0 +1,126 @@
+"""`raftpay restore --lazy` and `standby rejoin --lazy` with real processes, and segments of their real size."""
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.keys import make_key_files
+from raftpay.backup.repository import open_backups
+from raftpay.client import Client, NotCommitted
+from raftpay.config import load
+from raftpay.lab.drills.system.bucket_route import BucketRoute
+from raftpay.lab.drills.system.sites import wait_until
+from raftpay.ledger import Account, CreateTransferResult, Transfer
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.local.cluster import LocalCluster
+from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
+from tests.conftest import QUICK
+from tests.failover.test_rejoin import conditions, run, unstarted
+
+BATCH = 8000
+TRANSFERS = WindowSizes().segment_entries // BATCH * BATCH + 2 * BATCH
+
+
+def payment(number: int) -> Transfer:
+    return Transfer(f"pay-{number:09d}", "alice", "bob", 1)
+
+
+@contextmanager
+def with_a_sealed_segment(folder: Path, url: str) -> Iterator[LocalCluster]:
+    """Yield a running cluster whose encrypted backup has a snapshot with one segment, and a log that needs none."""
+    make_key_files("any", folder / "key", folder / "identity")
+    backup = f'[backup]\ntarget = "{url}"\nkey = "{folder}/key"\n'
+    with LocalCluster(folder / "old", settings=f"{QUICK}[snapshot]\nlog_bytes_max = 262144\n{backup}") as old:
+        old.wait_ready()
+        with Client(old.addresses, deadline_s=60) as client:
+            client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
+            for first in range(0, TRANSFERS, BATCH):
+                assert client.create_transfers([payment(number) for number in range(first, first + BATCH)]).are_ok
+
+            def is_backed_up() -> bool:
+                client.create_transfers([payment(number) for number in range(TRANSFERS - BATCH, TRANSFERS)])
+                run(old, f"backup now --to {url}")
+                found = run(old, f"restore --from {url} --identity {folder}/identity --lazy --dry-run --json")
+                return json.loads(found)["missing_segments"] == 1
+
+            assert wait_until(is_backed_up)
+        yield old
+        old.kill_all()
+
+
+def keys_left(cluster: LocalCluster) -> int:
+    return sum((node.data / HISTORY_KEY_NAME).exists() for node in cluster.config.nodes.values())
+
+
+def check_pays_without_history(new: LocalCluster, advice: str) -> None:
+    with Client(new.addresses, deadline_s=60) as client:
+        assert client.create_transfer(payment(TRANSFERS)).result is CreateTransferResult.CREATED
+        with pytest.raises(NotCommitted):
+            client.lookup_transfers([payment(0).id], deadline_s=0.5)
+    assert wait_until(lambda: advice in run(new, "status", None))
+    assert ("history_incomplete" in conditions(new), keys_left(new)) == (True, 3)
+
+
+def check_completes(new: LocalCluster) -> None:
+    with Client(new.addresses, deadline_s=60) as client:
+        assert client.create_transfer(payment(0)).result is CreateTransferResult.EXISTS
+        assert client.refund("refund-1", payment(1).id).result is CreateTransferResult.CREATED
+    assert wait_until(lambda: not keys_left(new) and "history_incomplete" not in conditions(new))
+
+
+@pytest.mark.medium
+def test_hosts_restore_lazily_and_pay_before_the_history_arrives(tmp_path: Path) -> None:
+    target = tmp_path / "target"
+    target.mkdir()
+    with with_a_sealed_segment(tmp_path, target.as_uri()) as old:
+        new = unstarted(tmp_path / "new", old.config.cluster_id, QUICK)
+    restore = f"restore --from {target.as_uri()} --identity {tmp_path}/identity --copy --lazy --json"
+    ticket = json.loads(run(new, f"{restore} --node n3"))["ticket"]
+    for name in ("n1", "n2"):
+        run(new, f"{restore} --node {name} --join {ticket}")
+    away = target.rename(tmp_path / "away")
+
+    with new:
+        run(new, "open --yes")
+        check_pays_without_history(new, "there is no folder")
+        new.kill("n3")
+        away.rename(target)
+        new.start_node("n3")
+        check_completes(new)
+        new.kill_all()
+
+
+def test_a_lazy_standby_of_an_encrypted_bucket_is_promoted_and_outlasts_an_outage(tmp_path: Path, bucket: str) -> None:
+    with ExitStack() as opened:
+        old = opened.enter_context(with_a_sealed_segment(tmp_path, bucket))
+        backup = f'[backup]\ntarget = "{bucket}"\nkey = "{tmp_path}/key"\n'
+        standby = f'[standby]\nsource = "{bucket}"\nkey = "{tmp_path}/identity"\n'
+        route = opened.enter_context(closing(BucketRoute()))
+        folder = unstarted(tmp_path / "new", old.config.cluster_id, QUICK + backup + standby).directory
+        new = LocalCluster(folder, environment=route.environment | {"AWS_READ_TIMEOUT": "2s"})
+        run(new, f"restore --from {bucket} --identity {tmp_path}/identity --lazy")
+        # The standby must follow this bucket, but at first it looks for its history in an empty part of it.
+        sources = [node.data / HISTORY_SOURCE_NAME for node in load(new.config_path).nodes.values()]
+        for source in sources:
+            source.write_text(f"{bucket}/empty")
+        opened.enter_context(new)
+        opened.callback(new.kill_all)
+
+        run(new, "standby switch --yes")
+        check_pays_without_history(new, "is missing from the backup")
+        backups = open_backups(bucket, tmp_path / "identity")
+        assert wait_until(lambda: len(backups.histories(is_whole=False)) == 2)
+        run(new, f"backup verify --from {bucket} --identity {tmp_path}/identity")
+        run(old, f"standby rejoin --lazy --identity {tmp_path}/identity")
+        route.is_cut = True
+        for source in sources:
+            source.write_text(bucket)
+        assert wait_until(lambda: "did not answer in time" in run(new, "status", None))
+        route.is_cut = False
+
+        check_completes(new)
+        assert wait_until(lambda: not keys_left(old) and "refund-1" in run(old, "transfer show refund-1 --local", None))
+        assert "history is complete" in old.log_path("n1").read_text()

@@ -1,0 +1,427 @@
+"""A lazy restore leaves history in the backup, and its nodes answer as after a full one while they fetch it."""
+
+import asyncio
+import dataclasses
+import re
+import shutil
+import stat
+import uuid
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.admin.node_rebuild import put_aside
+from raftpay.backup.keys import BackupKeys, make_key_files
+from raftpay.backup.points import rebuild_before
+from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
+from raftpay.backup.repository import HISTORY, BackupRepository, open_backups, open_to_write
+from raftpay.backup.retention import expire
+from raftpay.client import AsyncClient, NotCommitted
+from raftpay.config import ClusterConfig, parse, render_local
+from raftpay.errors import CorruptionError
+from raftpay.failover import fence, standby, takeover
+from raftpay.failover.host_restore import HostRestore
+from raftpay.failover.restore import RestoreSummary, restore, restore_into
+from raftpay.history.missing import is_partial
+from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
+from raftpay.local.ports import free_pairs
+from raftpay.replica import history_fetcher
+from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME, has_history_source, save_history_source
+from raftpay.storage.overlay import OverlayDisk
+from tests.backup.ledgers import BOOTSTRAP_ID, FIRST, SIZES, CountingStore, back_up, batch
+from tests.replica.test_replay import CLUSTER, OPTIONS, content
+from tests.server.cluster import Cluster, cluster_text, run_scenario, until
+
+# The last snapshot follows entry 60, and has five sealed segments.
+BATCHES, SEGMENTS = 62, 5
+OLD = batch(3)[0]
+
+
+def refund(id_: str, of: Transfer) -> Transfer:
+    return Transfer(id_, "", "", of.amount, flags=TransferFlag.REVERSAL, target_id=of.id)
+
+
+@dataclass
+class Backup:
+    """An encrypted backup in `folder/target`, with its two key files and the node that it was taken from."""
+
+    folder: Path
+    digests: dict[int, str] = field(default_factory=dict)
+    said: list[str] = field(default_factory=list)
+
+    @classmethod
+    def make(cls, folder: Path, batches: Sequence[Sequence[Transfer]], *, has_summaries: bool = True) -> "Backup":
+        made = cls(folder)
+        made.target.mkdir(parents=True)
+        make_key_files(CLUSTER, folder / "key", folder / "identity")
+        writer = open_to_write(made.url, folder / "key")
+        made.digests = back_up(folder / "old", writer, batches, snapshot_every=30, has_summaries=has_summaries)
+        return made
+
+    @property
+    def target(self) -> Path:
+        return self.folder / "target"
+
+    @property
+    def url(self) -> str:
+        return self.target.as_uri()
+
+    @property
+    def lazy(self) -> LazyRestore:
+        return LazyRestore(self.url, self.said.append)
+
+    def segment_objects(self) -> dict[str, str]:
+        """Return the name in the data directory of each sealed Parquet file, by its object name."""
+        with closing(Replica.open(OverlayDisk(self.folder / "old"), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+            return {f"{HISTORY}/{file.digest.hex()}": file.name for file in replica.archive.files}
+
+    def reader(self) -> tuple[BackupRepository, CountingStore]:
+        store = CountingStore(self.target)
+        return BackupRepository(store, BackupKeys.load(self.folder / "identity")), store
+
+    def fetched_segments(self, store: CountingStore) -> set[int]:
+        names = self.segment_objects()
+        assert {store.reads[name] for name in names} <= {0, 1}
+        return {int(own.removeprefix("archive/")[:8]) for name, own in names.items() if store.reads[name]}
+
+    def restore(self, settings: str = "", **options: bool) -> tuple[ClusterConfig, RestoreSummary, set[int]]:
+        """Restore lazily. Returns the new cluster's file, the summary, and the segments that were downloaded."""
+        (backups, store), config = self.reader(), self.new_config(settings)
+        history = backups.history(CLUSTER, is_whole=False)
+        restored = restore(backups, history.recipe(history.end), config, 0, sizes=SIZES, lazy=self.lazy, **options)
+        return config, restored, self.fetched_segments(store)
+
+    def restore_by_host(self, config: ClusterConfig, *names: str, is_copy: bool) -> ClusterConfig:
+        """Restore these nodes lazily, one by one. Returns the cluster file with a short wait for the first election."""
+        backups, ticket = self.reader()[0], None
+        recipe = (history := backups.history(CLUSTER)).recipe(history.end)
+        for name in names:
+            host = HostRestore(config, name, ticket, is_copy=is_copy, point="")
+            rebuilding = rebuild_ledger(backups, recipe, self.folder, SIZES, lazy=self.lazy)
+            restore_into(CLUSTER, rebuilding, config, 0, is_copy=is_copy, host=host)
+            ticket = host.ticket(recipe.bootstrap_id, recipe.index)
+        return dataclasses.replace(config, raft=dataclasses.replace(config.raft, election_timeout_max_s=0.7))
+
+    def new_config(self, settings: str) -> ClusterConfig:
+        return parse(cluster_text(settings, cluster_id=CLUSTER), self.folder / "new" / "cluster.toml")
+
+    def hide_history(self) -> None:
+        (self.folder / "hidden" / HISTORY).mkdir(parents=True)
+        for name in self.segment_objects():
+            if (self.target / name).exists():
+                (self.target / name).rename(self.folder / "hidden" / name)
+
+    def show_history(self) -> None:
+        for file in (self.folder / "hidden" / HISTORY).iterdir():
+            file.rename(self.target / HISTORY / file.name)
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Backup:
+    return Backup.make(tmp_path_factory.mktemp("original"), [batch(number) for number in range(BATCHES)])
+
+
+@pytest.fixture
+def backup(original: Backup, tmp_path: Path) -> Backup:
+    return Backup(Path(shutil.copytree(original.folder, tmp_path / "backup")), original.digests)
+
+
+def digest_in(path: Path) -> str:
+    with closing(Replica.open(OverlayDisk(path), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+        return replica.ledger.state_digest()
+
+
+# ---- the command's part
+
+
+def test_rising_ids_need_no_history_and_each_node_gets_a_key_that_only_its_owner_reads(backup: Backup) -> None:
+    config, restored, fetched = backup.restore()
+
+    assert (fetched, restored.missing_segments, backup.said) == (set(), SEGMENTS, [])
+    for node in config.nodes.values():
+        assert digest_in(node.data) == backup.digests[restored.index]
+        assert (node.data / HISTORY_SOURCE_NAME).read_text() == f"{backup.url}\n"
+        assert stat.S_IMODE((node.data / HISTORY_KEY_NAME).stat().st_mode) == 0o600
+
+
+def test_the_replay_fetches_the_segments_of_old_ids_and_reversed_transfers(tmp_path: Path) -> None:
+    last = [batch(12)[0], refund("z-refund", batch(35)[1])]
+    backup = Backup.make(tmp_path, [*map(batch, range(BATCHES)), last])
+
+    config, restored, fetched = backup.restore()
+
+    assert (fetched, restored.missing_segments) == ({1, 3}, SEGMENTS - 2)
+    assert digest_in(config.node("n3").data) == backup.digests[FIRST + BATCHES]
+
+
+def test_random_ids_need_all_history_and_then_no_key_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.backup.rebuild._MANY_FILES", 2)
+    ids = (str(uuid.uuid5(uuid.NAMESPACE_OID, str(number))) for number in range(10 * BATCHES))
+    backup = Backup.make(tmp_path, [[replace(one, id=next(ids)) for one in batch(0)] for _ in range(BATCHES)])
+
+    config, restored, fetched = backup.restore()
+
+    assert (len(fetched), restored.missing_segments) == (SEGMENTS, 0)
+    assert ["ids are random" in line for line in backup.said] == [True]
+    assert not is_partial(disk := RealDisk(config.node("n1").data))
+    assert not has_history_source(disk)
+
+
+def test_a_backup_of_an_earlier_release_is_fetched_whole_and_the_operator_is_told(tmp_path: Path) -> None:
+    backup = Backup.make(tmp_path, [*map(batch, range(BATCHES))], has_summaries=False)
+
+    config, restored, fetched = backup.restore()
+
+    assert (len(fetched), restored.missing_segments) == (SEGMENTS, 0)
+    assert ["All history must be fetched first" in line for line in backup.said] == [True]
+    assert not has_history_source(RealDisk(config.node("n1").data))
+
+
+@pytest.mark.parametrize(("number", "needed"), [(35, {3}), (56, set()), (60, set())])
+def test_a_point_before_a_transfer_needs_only_that_transfers_segment(
+    backup: Backup, number: int, needed: set[int]
+) -> None:
+    backups, store = backup.reader()
+    history, id_ = backups.history(CLUSTER, is_whole=False), batch(number)[4].id
+
+    with rebuild_before(backups, history, id_, backup.folder, SIZES, lazy=backup.lazy) as state:
+        assert state.replica.ledger.state_digest() == backup.digests[FIRST + number - 1]
+        assert state.replica.archive.is_partial
+    assert backup.fetched_segments(store) == needed
+
+
+def test_the_digest_of_a_running_node_is_still_compared(backup: Backup) -> None:
+    backups, _ = backup.reader()
+    recipe = (history := backups.history(CLUSTER)).recipe(history.end)
+    recipe = dataclasses.replace(recipe, states={history.end: replace(history.states[-1], digest="other")})
+
+    with (
+        pytest.raises(CorruptionError, match="had other"),
+        rebuild_ledger(backups, recipe, backup.folder, SIZES, lazy=backup.lazy),
+    ):
+        pass
+
+
+def test_credentials_in_a_url_are_not_stored(tmp_path: Path) -> None:
+    save_history_source(RealDisk(tmp_path), "s3://bucket/prefix?secret=1", b"")
+
+    assert [*content(tmp_path).values()] == [b"s3://bucket/prefix\n"]
+
+
+def test_a_directory_that_is_set_aside_keeps_no_key(backup: Backup) -> None:
+    config, _, _ = backup.restore()
+
+    aside = put_aside(config, "n2", leader_within_s=None)
+
+    assert not (aside / HISTORY_KEY_NAME).exists()
+
+
+# ---- the nodes' part
+
+
+@pytest.fixture
+def _impatient(in_process_nodes: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history_fetcher, "_RETRY_S", 0.02)
+    monkeypatch.setattr(takeover, "_SILENCE_S", 0.0)
+    monkeypatch.setattr(standby, "_CLOSING_S_MAX", 0.0)
+    monkeypatch.setattr(standby, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(fence, "_INTERVAL_S", 0.02)
+
+
+@asynccontextmanager
+async def running(config: ClusterConfig, *names: str) -> AsyncIterator[tuple[Cluster, AsyncClient]]:
+    cluster = Cluster(config, is_bootstrapped=True)
+    try:
+        await cluster.start(*names, sizes=SIZES)
+        async with AsyncClient(config.client_addresses, deadline_s=20) as client:
+            yield cluster, client
+    finally:
+        await cluster.close()
+
+
+async def until_complete(cluster: Cluster) -> None:
+    await until(lambda: not any(has_history_source(node.replica.disk) for node in cluster.nodes.values()))
+    assert not any(node.replica.archive.is_partial for node in cluster.nodes.values())
+
+
+async def result_of(client: AsyncClient, transfer: Transfer) -> CreateTransferResult:
+    return (await client.create_transfer(transfer)).result
+
+
+def problems(cluster: Cluster) -> str:
+    return " ".join(info.problem for node in cluster.nodes.values() if (info := node.replica.fetcher.info))
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_a_test_copy_pays_during_an_outage_answers_old_ids_afterwards_and_writes_nothing(backup: Backup) -> None:
+    config, _, _ = backup.restore(is_copy=True)
+    before, away = content(backup.target), backup.folder / "away"
+    backup.target.rename(away)
+
+    async def scenario() -> None:
+        async with running(config) as (cluster, client):
+            await client.open_books()
+            assert await result_of(client, batch(100)[0]) is CreateTransferResult.CREATED
+            with pytest.raises(NotCommitted):
+                await client.lookup_transfers([OLD.id], deadline_s=0.3)
+            await until(lambda: f"the backup in {backup.url}: there is no folder" in problems(cluster))
+            waiting = asyncio.gather(result_of(client, OLD), result_of(client, refund("z-refund", batch(20)[0])))
+
+            away.rename(backup.target)
+
+            assert await waiting == [CreateTransferResult.EXISTS, CreateTransferResult.CREATED]
+            await until_complete(cluster)
+
+    run_scenario(scenario)
+    assert content(backup.target) == before
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_a_damaged_or_missing_object_blocks_only_its_segment_and_the_advice_works(backup: Backup) -> None:
+    config, _, _ = backup.restore(is_copy=True)
+    objects = [(name, own) for name, own in backup.segment_objects().items() if "transfers" in own]
+    (damaged, _), (missing, own) = objects[1], objects[3]
+    intact = (backup.target / damaged).read_bytes()
+    (backup.target / damaged).write_bytes(intact[:-1])
+    (backup.target / missing).unlink()
+
+    async def scenario() -> None:
+        async with running(config, "n1") as (cluster, _):
+            fetcher = cluster.nodes["n1"].replica.fetcher
+            await until(lambda: fetcher.info.missing == 2)
+            assert fetcher.info.source == f"the backup in {backup.url}"
+
+            shutil.copy(backup.folder / "old" / own, config.node("n1").data / "arriving")
+            (config.node("n1").data / "arriving").rename(config.node("n1").data / own)
+            advice = re.compile(f"{damaged} in the backup is damaged.*Put that object back")
+            await until(lambda: fetcher.info.missing == 1 and advice.search(problems(cluster)))
+            (backup.target / damaged).write_bytes(intact)
+
+            await until_complete(cluster)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_a_node_follows_a_moved_backup_and_removes_a_key_that_a_kill_has_left(backup: Backup) -> None:
+    config, _, _ = backup.restore(is_copy=True)
+    data, moved = config.node("n1").data, backup.target.rename(backup.folder / "moved")
+    key = (data / HISTORY_KEY_NAME).read_bytes()
+    (data / HISTORY_KEY_NAME).unlink()
+
+    async def scenario() -> None:
+        async with running(config, "n1") as (cluster, _):
+            await until(lambda: f"write its URL into the file {HISTORY_SOURCE_NAME}" in problems(cluster))
+            (data / HISTORY_SOURCE_NAME).write_text(moved.as_uri())
+            await until(lambda: f"into this node's data directory, as {HISTORY_KEY_NAME}" in problems(cluster))
+            shutil.copy(backup.folder / "identity", data / HISTORY_KEY_NAME)
+            await until_complete(cluster)
+        (data / HISTORY_KEY_NAME).write_bytes(key)
+        async with running(config, "n1"):
+            assert not (data / HISTORY_KEY_NAME).exists()
+
+    run_scenario(scenario)
+
+
+def backing_up_to(backup: Backup, url: str) -> str:
+    return f'[backup]\ntarget = "{url}"\nkey = "{backup.folder}/key"\ninterval_s = 0.02\n'
+
+
+def newest_digest(backup: Backup, url: str) -> tuple[int, str]:
+    """Return the bootstrap id of the newest ledger at the URL, and its digest after a full restore."""
+    backups = open_backups(url, backup.folder / "identity")
+    history = backups.history(CLUSTER, is_whole=False)
+    with rebuild_ledger(backups, history.recipe(history.end), backup.folder, SIZES) as state:
+        return history.bootstrap_id, state.replica.ledger.state_digest()
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_the_new_clusters_backup_is_whole_at_once_and_expiry_takes_nothing_that_it_needs(backup: Backup) -> None:
+    config, _, _ = backup.restore(backing_up_to(backup, backup.url))
+    for node in config.nodes.values():
+        (node.data / HISTORY_SOURCE_NAME).write_text("file:///nowhere")
+    backups = open_backups(backup.url, backup.folder / "key")
+
+    async def scenario() -> None:
+        async with running(config) as (cluster, client):
+            await client.open_books(replaces=BOOTSTRAP_ID)
+            await client.create_transfer(batch(100)[0], wait_for_backup=True)
+            leader = await cluster.leader()
+            await until(lambda: any(node.shipping.shipped_index for node in cluster.nodes.values()))
+            expire(backups, CLUSTER, keep_days=0, now_ns=2**62)
+
+            assert [history.bootstrap_id for history in backups.histories()] == [leader.raft.bootstrap_id]
+            assert leader.replica.fetcher.info.missing == SEGMENTS
+            assert newest_digest(backup, backup.url)[0] == leader.raft.bootstrap_id
+            for node in config.nodes.values():
+                (node.data / HISTORY_SOURCE_NAME).write_text(backup.url)
+            await until_complete(cluster)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_a_backup_to_another_target_counts_only_once_it_has_all_history(backup: Backup) -> None:
+    (other := backup.folder / "other").mkdir()
+    config, _, _ = backup.restore(backing_up_to(backup, other.as_uri()))
+    oldest, *later = backup.segment_objects()
+    (backup.target / oldest).rename(backup.folder / "hidden")
+
+    async def scenario() -> None:
+        async with running(config) as (cluster, client):
+            await client.open_books()
+            await until(lambda: (other / later[3]).exists())
+            shippers = [node.shipping for node in cluster.nodes.values()]
+            await until(lambda: any("has not fetched yet" in one.info.problem for one in shippers))
+            assert not open_backups(other.as_uri(), None).states()
+
+            (backup.folder / "hidden").rename(backup.target / oldest)
+
+            await until(lambda: any(one.shipped_index for one in shippers))
+            assert newest_digest(backup, other.as_uri())[0] == (await cluster.leader()).raft.bootstrap_id
+
+    run_scenario(scenario)
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_a_standby_whose_hosts_restored_lazily_takes_over_with_a_majority_and_without_history(backup: Backup) -> None:
+    config = backup.new_config(f'[standby]\nsource = "{backup.url}"\nkey = "{backup.folder}/identity"\n')
+    config = backup.restore_by_host(config, "n2", "n1", is_copy=False)
+    backup.hide_history()
+
+    async def scenario() -> None:
+        async with running(config, "n1", "n2") as (cluster, client):
+            await client.take_over(accepts_loss=True)
+            assert await result_of(client, batch(100)[0]) is CreateTransferResult.CREATED
+            assert all(node.raft.is_voter and node.replica.archive.is_partial for node in cluster.nodes.values())
+
+            backup.show_history()
+
+            assert await result_of(client, OLD) is CreateTransferResult.EXISTS
+            await until_complete(cluster)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_two_of_five_hosts_cannot_open_the_ledger(backup: Backup) -> None:
+    config = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(5)), backup.folder / "new" / "cluster.toml")
+    config = backup.restore_by_host(config, "n1", "n2", "n3", is_copy=True)
+
+    async def scenario() -> None:
+        async with running(config, "n1", "n2") as (cluster, client):
+            await until(lambda: cluster.nodes["n2"].raft.is_voter)
+            asking = await cluster.client(await cluster.leader())
+            assert "restore and start n3, n4, n5" in (await asking.refusal("open_books"))[1]
+
+            await cluster.start("n3", sizes=SIZES)
+
+            await client.open_books()
+
+    run_scenario(scenario)
