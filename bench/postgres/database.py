@@ -69,7 +69,7 @@ class Database:
         done = subprocess.run(command, input=given, capture_output=True, text=True, check=False, **self._as_owner)
         if done.returncode:
             sys.exit(f"{name} has failed:\n{done.stderr}")
-        return done.stdout.strip()
+        return str(done.stdout).strip()
 
     def sql(self, text: str, **variables: int) -> str:
         given = [f"--set={name}={value}" for name, value in {"ON_ERROR_STOP": 1, **variables}.items()]
