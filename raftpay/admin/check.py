@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from raftpay.admin.probe import ask, ask_all
+from raftpay.admin.probe import ask, ask_all, probe
 from raftpay.errors import NotCommitted, ProtocolError
 from raftpay.ledger.records import CurrencyTotals
-from raftpay.protocol import DigestAt, Operations, ReadRequest, StateDigest, TrialBalance
+from raftpay.protocol import DigestAt, NodeStatus, Operations, ReadRequest, StateDigest, TrialBalance
 
 # This timeout is generous, because summing the accounts of a large ledger takes a while.
 ANSWER_TIMEOUT_S: Final = 5.0
@@ -31,6 +31,8 @@ class NodeCheck:
     digests: dict[int, str] = field(default_factory=dict)
     # The reason why the node could not be queried, or None if it answered.
     problem: str | None = None
+    # True if the node is still fetching history, which the digest says nothing about.
+    lacks_history: bool = False
 
     @property
     def unbalanced(self) -> list[CurrencyTotals]:
@@ -68,7 +70,7 @@ def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificat
     """Compare the ledgers of the nodes in `addresses`, which maps node names to client addresses.
 
     Nodes that do not answer are left out and reported. Raises NotCommitted if no node answers, or if the nodes do not
-    report a common applied index before the deadline.
+    report a common applied index before the deadline. It waits in the same way for a node that is being refilled.
     """
     deadline = time.monotonic() + deadline_s
     pause_s = _PAUSE_MIN_S
@@ -79,9 +81,14 @@ def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificat
         if not reached:
             problems = "; ".join(f"{node.name} ({node.address}): {node.problem}" for node in nodes.values())
             raise NotCommitted(f"no node can be checked: {problems}")
-        if common := set.intersection(*(set(node.digests) for node in reached)):
+        # A check that passes after a refill means that the refill is over. After a lazy restore, all nodes may fetch.
+        refilling = [] if all(one.lacks_history for one in reached) else [one for one in reached if one.lacks_history]
+        if not refilling and (common := set.intersection(*(set(node.digests) for node in reached))):
             index = max(common)
             return ClusterCheck(list(nodes.values()), index, {node.name: node.digests[index] for node in reached})
+        if refilling and time.monotonic() >= deadline:
+            name = refilling[0].name
+            raise NotCommitted(f"{name} is still fetching history: wait for `raftpay node ready --name {name}`")
         if time.monotonic() >= deadline:
             seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
             raise NotCommitted(
@@ -95,19 +102,21 @@ def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificat
 def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
     """Query every node once for its digest and trial balance, and mark nodes that do not answer as unreachable."""
 
-    def look(address: str) -> tuple[StateDigest, TrialBalance] | str:
+    def look(address: str) -> tuple[StateDigest, TrialBalance, NodeStatus] | str:
         try:
             # Ask for the digest first, so that all nodes compute theirs at about the same moment.
             digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
             local = ReadRequest(read="local")
             totals = ask(address, Operations.trial_balance, local, timeout_s=timeout_s, certificate=certificate)
+            status = probe(address, timeout_s=timeout_s, certificate=certificate)
         except ProtocolError as error:
             return str(error)
-        return "no answer" if digest is None or totals is None else (digest, totals)
+        return "no answer" if digest is None or totals is None or status is None else (digest, totals, status)
 
     for name, seen in ask_all({name: node.address for name, node in nodes.items()}, look).items():
         node = nodes[name]
         node.problem = seen if isinstance(seen, str) else None
         if not isinstance(seen, str):
-            digest, node.totals = seen
+            digest, node.totals, status = seen
+            node.lacks_history = status.history is not None
             node.digests[digest.index] = digest.digest

@@ -8,12 +8,13 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
+from raftpay.admin.check import check_ledgers
 from raftpay.admin.deep_check import check_deeply
 from raftpay.admin.local_history import known_history, sealed_history
 from raftpay.admin.node_rebuild import put_aside
 from raftpay.admin.probe import is_serving, readiness_problem
 from raftpay.analytics.export import node_source
-from raftpay.errors import HistoryMissingError, LocalClusterError, MembershipError
+from raftpay.errors import HistoryMissingError, LocalClusterError, MembershipError, NotCommitted
 from raftpay.failover.quorum_loss import make_plan
 from raftpay.health.conditions import evidence_in
 from raftpay.ledger import Transfer, TransferFlag
@@ -128,6 +129,21 @@ def test_a_wiped_node_votes_without_history_and_is_ready_only_with_it(run_cluste
             assert await asyncio.to_thread(readiness_problem, address, timeout_s=5) == ""
             assert await statement(own) == await statement(client)
             assert wiped.replica.archive.summarised_files == refill.leader.replica.archive.summarised_files
+
+    run_scenario(scenario)
+
+
+@pytest.mark.long
+def test_a_check_passes_only_once_a_refill_is_over(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            addresses = {name: node.node_config.client for name, node in refill.cluster.nodes.items()}
+            with pytest.raises(NotCommitted, match="is still fetching history"):
+                await asyncio.to_thread(check_ledgers, addresses, deadline_s=4)
+
+            refill.give_back()
+            assert (await asyncio.to_thread(check_ledgers, addresses, deadline_s=20)).is_good
+            assert status_of(refill.wiped).history is None
 
     run_scenario(scenario)
 
