@@ -102,7 +102,7 @@ def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificat
 def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
     """Query every node once for its digest and trial balance, and mark nodes that do not answer as unreachable."""
 
-    def look(address: str) -> tuple[StateDigest, TrialBalance, NodeStatus] | str:
+    def look(address: str) -> tuple[StateDigest, TrialBalance, NodeStatus | None] | str:
         try:
             # Ask for the digest first, so that all nodes compute theirs at about the same moment.
             digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
@@ -111,12 +111,12 @@ def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | 
             status = probe(address, timeout_s=timeout_s, certificate=certificate)
         except ProtocolError as error:
             return str(error)
-        return "no answer" if digest is None or totals is None or status is None else (digest, totals, status)
+        return "no answer" if digest is None or totals is None else (digest, totals, status)
 
     for name, seen in ask_all({name: node.address for name, node in nodes.items()}, look).items():
         node = nodes[name]
         node.problem = seen if isinstance(seen, str) else None
         if not isinstance(seen, str):
             digest, node.totals, status = seen
-            node.lacks_history = status.history is not None
+            node.lacks_history = node.lacks_history if status is None else status.history is not None
             node.digests[digest.index] = digest.digest

@@ -56,6 +56,8 @@ class _Conversation(socketserver.BaseRequestHandler):
         while data := self.request.recv(65536):
             for message in decoder.feed(data):
                 assert isinstance(message, RpcRequest)
+                if message.method == "status":
+                    return  # These nodes have no status to tell.
                 self.request.sendall(encode_response(message.message_id, self.server.answer(message.method)))
 
 
