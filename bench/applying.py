@@ -53,7 +53,7 @@ class LedgerWorkload:
     """A ledger with its archive, and transfers for it."""
 
     def __init__(self, folder: Path, accounts: int, shape: str) -> None:
-        self._archive = Archive.open(RealDisk(folder), "bench")
+        self._archive = Archive.open(RealDisk(folder), "bench", writes_row_major=True)
         self._ledger = Ledger(SealedFiles(self._archive))
         self._machine = LedgerStateMachine(self._ledger, self._archive)
         self._index, self._batches = 1, headline(BATCH_EVENTS_MAX, accounts)

@@ -208,7 +208,7 @@ class ScrubConfig:
 class HistoryConfig:
     """The [history] section: how much memory a node may use to cache the files of past transfers and their index."""
 
-    cache_bytes_max: int = _setting(32 * MIB, 4 * KIB, 1_048_576 * MIB)
+    cache_bytes_max: int = _setting(48 * MIB, 4 * KIB, 1_048_576 * MIB)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,9 +17,9 @@ from typing import Final
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, Rejected
-from raftpay.history.archive import derive_all
 from raftpay.history.chain import DERIVED_FOLDER
 from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
+from raftpay.history.derive_all import derive_all
 from raftpay.history.missing import is_partial, mark_partial
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.snapshot.window import WindowSizes

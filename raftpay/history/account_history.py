@@ -7,33 +7,26 @@ native/paging.pyx is a compiled version of `AccountPager` and must give the same
 (`RowQuery.names`), the compiled version also encodes the rows directly as the msgpack of the reply.
 """
 
+from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from itertools import islice
 from typing import Any, Final, cast
 
 import numpy as np
-from msgspec import Raw, Struct, msgpack, structs
+from msgspec import Raw, structs
 
 from raftpay import native
 from raftpay.history.archive import Archive
 from raftpay.history.columns import BALANCES
+from raftpay.history.index.catalog import SealedSegments
 from raftpay.history.index.lookup_reader import LookupFile
-from raftpay.ledger.days import date_of
-from raftpay.ledger.records import BalanceRecord, SentRecord
-from raftpay.ledger.row import COLUMNS, LedgerRow
+from raftpay.history.reply_encoding import reply_encoding
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed_history import AccountRow, AccountRows, RowQuery
 from raftpay.ledger.slices import Answer, Slices
-from raftpay.ledger.tables.holds import STATUS_NAMES, status_after
 from raftpay.ledger.types import TIME_MAX
-
-# `_CELLS` lists the values of a row that the compiled code in native/paging.pyx can put into a reply, which refers to
-# them by index. `_BALANCES` are the four balances of the queried account.
-_BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
-_CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency", "pending_status"]
-# Maps the name of a field in a reply to its name in `_CELLS`, where the two differ.
-_RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
 
 
 class AccountPager:
@@ -102,35 +95,28 @@ def _last_until(lookup: LookupFile, entries: range, time: int) -> int | None:
 
 
 def compiled_pager(archive: Archive) -> AccountPager:
-    plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
-    forms = [*map(_form_of, (plain, structs.replace(plain, value_date=date_of(1)), BalanceRecord(0, 0, 0, 0, 0)))]
-    makers = LedgerRow, AccountRow, AccountRows, Raw, _encoded_date, _encoded_status
-    return cast("AccountPager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, makers, forms))
+    makers = LedgerRow, AccountRow, AccountRows, Raw
+    pager = native.paging.Pager(reply_encoding(), archive.lookup, archive.sealed.segment_of_row, makers)
+    return cast("AccountPager", pager)
 
 
-@lru_cache(maxsize=1024)
-def _encoded_date(day: int) -> bytes:
-    return msgpack.encode(date_of(day))
+class TimeFloors:
+    """Finds the segments that may have rows up to some time."""
 
+    def __init__(self, sealed: SealedSegments) -> None:
+        self._sealed = sealed
+        # For each segment, the earliest timestamp in it or in any later segment. Unlike the segments' own timestamps,
+        # which imported transfers can put out of order, these always ascend and so allow a binary search.
+        self._floors = array("q")
 
-@lru_cache
-def _encoded_status(flags: int) -> bytes:
-    """Return, as msgpack, the status that a hold has after a row with these flags has ended it."""
-    return msgpack.encode(STATUS_NAMES[status_after(flags)])
-
-
-def _form_of(record: Struct) -> list[bytes | int]:
-    """Return a template from which compiled code encodes records of this type as msgpack.
-
-    It alternates between literal bytes and placeholders. A placeholder is the index in `_CELLS` of the value to insert.
-    """
-    rest, form = msgpack.encode(record), list[bytes | int]()
-    for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
-        if (cell := _RENAMED.get(name, name)) in _CELLS:
-            before, key, rest = rest.partition(msgpack.encode(name))
-            form += before + key, _CELLS.index(cell)
-            rest = rest[len(value) :]
-    return [*form, rest]
+    def end_until(self, time: int) -> int:
+        """Return 1 + the number of the last segment that has a row at or before `time`, or 0 if none has."""
+        sealed = self._sealed
+        if len(self._floors) != (count := len(sealed.headers.encoded)):
+            firsts, ends, times = (np.asarray(one[:count]) for one in (sealed.firsts, sealed.ends, sealed.time_mins))
+            floors = np.minimum.accumulate(np.where(firsts < ends, times, TIME_MAX)[::-1])[::-1]
+            self._floors = array("q", floors.tobytes())
+        return bisect_right(self._floors, time)
 
 
 # A query yields to the event loop after this many rows or segments. Reading a row may open another segment's file, so
@@ -146,9 +132,7 @@ class AccountHistory:
 
     def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
         self._sealed, self._index, self._read, self._pager = archive.sealed, archive.by_account, read, pager
-        # For each segment, the earliest timestamp in it or in any later segment. Unlike the segments' own timestamps,
-        # which imported transfers can put out of order, these always ascend and so allow a binary search.
-        self._floors = np.empty(0, np.int64)
+        self._floors = TimeFloors(archive.sealed)
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         rows, looked_at = list[AccountRow](), 0
@@ -171,7 +155,7 @@ class AccountHistory:
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
         found, numbers = None, self._segments(account, 0, last)
-        numbers = range(numbers.start, min(numbers.stop, self._end_until(time)))[::-1]
+        numbers = range(numbers.start, min(numbers.stop, self._floors.end_until(time)))[::-1]
         while numbers:
             scan = partial(self._pager.last_row, account, last, min(time, TIME_MAX))
             found, numbers = yield from self._slice(account, numbers, scan, bool)
@@ -203,14 +187,6 @@ class AccountHistory:
         count = len(sealed)
         start = max(bisect_right(sealed.ends, first, 0, count), bisect_right(sealed.account_ends, account, 0, count))
         return range(start, bisect_right(sealed.firsts, last - 1, 0, count) if first < last else 0)
-
-    def _end_until(self, time: int) -> int:
-        """Return 1 + the number of the last segment that has a row at or before `time`, or 0 if none has."""
-        sealed = self._sealed
-        if len(self._floors) != (count := len(sealed)):
-            firsts, ends, times = (np.asarray(one[:count]) for one in (sealed.firsts, sealed.ends, sealed.time_mins))
-            self._floors = np.minimum.accumulate(np.where(firsts < ends, times, TIME_MAX)[::-1])[::-1]
-        return bisect_right(self._floors.data, time)
 
 
 def _has_next_row(found: AccountRows) -> bool:

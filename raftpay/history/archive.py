@@ -13,14 +13,13 @@ written.
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
-from pathlib import Path
-from typing import Final, Self
+from contextlib import closing
+from typing import Self
 
 from raftpay import native
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history import chain
-from raftpay.history.chain import DERIVED_FOLDER, Manifest, catalog_name, file_name, lookup_name, manifest_of
+from raftpay.history.chain import Manifest, catalog_name, file_name, lookup_name, manifest_of
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.columns import TABLES, Numbers, SegmentColumns, TableSchema, genesis, segment_of
 from raftpay.history.derivation import BackgroundDeriver
@@ -29,9 +28,8 @@ from raftpay.history.groups import GroupFiles
 from raftpay.history.index.account_index import AccountSegmentIndex
 from raftpay.history.index.catalog import SealedSegments, SegmentSummary
 from raftpay.history.index.key_index import KeyIndex
-from raftpay.history.index.keys import KeyHasher
 from raftpay.history.index.lookup_format import LookupHeader, encode_lookup, read_header, without_notes
-from raftpay.history.index.lookup_reader import LookupFile
+from raftpay.history.index.lookup_reader import LookupFile, open_lookup
 from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import CACHE_BYTES, ReadCache
 from raftpay.history.index.run_set import RunSet
@@ -50,7 +48,7 @@ from raftpay.history.summaries import SummaryFiles, outline_of
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, temporary_name
 from raftpay.storage.background import Steps
-from raftpay.storage.disk import Disk, RealDisk
+from raftpay.storage.disk import Disk
 from raftpay.storage.journal_format import REBUILD_ADVICE
 from raftpay.storage.overlay import file_in_memory
 from raftpay.storage.snapshots import SUMMARY_SUFFIX, StateFile
@@ -68,6 +66,8 @@ class Archive:
     open_max = 64
     # Whether the rows of an account are read by compiled code instead of Python (account_history.py).
     is_compiled = native.IS_COMPILED
+    # Whether new lookup files get the layout that older releases cannot read (lookup_format.py).
+    writes_row_major = False
 
     def __init__(self, disk: Disk, cluster_id: str, store: TableStore | None, cache_bytes: int) -> None:
         """Create an empty archive object. Use `Archive.open`, which also loads the segments."""
@@ -88,7 +88,8 @@ class Archive:
         self._chain_reader = ChainReader(disk, self.store)
         self._deriver = BackgroundDeriver(disk, self._chain_reader)
         self._genesis = genesis(cluster_id)
-        self._opened: OrderedDict[int, LookupFile] = OrderedDict()
+        # The open lookup files by segment, the least recently used first. Use them only with `read_cache.lock`.
+        self.opened: OrderedDict[int, LookupFile] = OrderedDict()
         # Each of these is called, from any thread, once a derived file that a read found corrupt has been rebuilt.
         self.on_repaired: list[Callable[[str], None]] = []
         for index in self.indexes:
@@ -107,6 +108,7 @@ class Archive:
         *,
         cache_bytes: int = CACHE_BYTES,
         is_thorough: bool = False,
+        writes_row_major: bool = False,
     ) -> Self:
         """Open the archive on this disk. `store` encodes and decodes its files, and defaults to a new ParquetStore.
 
@@ -116,6 +118,7 @@ class Archive:
         Raises FormatVersionError, and CorruptionError for a segment that differs from what was sealed.
         """
         archive = cls(disk, cluster_id, store, cache_bytes)
+        archive.writes_row_major = writes_row_major
         for folder in (chain.FOLDER, chain.DERIVED_FOLDER):
             disk.make_folder(folder)
             for name in disk.list(folder):
@@ -164,8 +167,8 @@ class Archive:
         self._deriver.stop()
         self.index.close()
         self.by_account.close()
-        while self._opened:
-            self._opened.popitem()[1].close()
+        while self.opened:
+            self.opened.popitem()[1].close()
 
     # ---- Sealing new segments
 
@@ -225,7 +228,7 @@ class Archive:
         is_missing = number in self.sealed.missing
         if is_missing and outline != self.summaries.outlines[number]:
             raise StorageError(f"segment {number} differs from the summary that this node relied on. {REBUILD_ADVICE}")
-        yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
+        yield from publish(self.disk, lookup_name(manifest), self._encode_lookup(segment, manifest, files))
         header = self._read_header(lookup_name(manifest))
         self.summaries.expect(number)
         yield from self.summaries.add(number, outline)
@@ -236,6 +239,9 @@ class Archive:
             self.sealed.missing.remove(number)
         else:
             self.sealed.append(header)
+
+    def _encode_lookup(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Iterable[bytes]:
+        return encode_lookup(segment, manifest, files, is_row_major=self.writes_row_major)
 
     def _read_header(self, name: str) -> LookupHeader:
         file = self.disk.open(name)
@@ -279,7 +285,10 @@ class Archive:
         """
         try:
             manifests = self._deriver.fetched(arrived, self.segments, self._previous(self.segments))
-            yield from self._take_all(self._deriver.ready(manifests, self.index.hasher, waits=not arrived))
+            hasher, is_row_major = self.index.hasher, self.writes_row_major
+            yield from self._take_all(
+                self._deriver.ready(manifests, hasher, waits=not arrived, is_row_major=is_row_major)
+            )
         except StorageError as error:
             self._deriver.stop()
             for name in self._names(chain.FOLDER) if isinstance(error, CorruptionError) else ():
@@ -396,12 +405,12 @@ class Archive:
 
     def lookup(self, number: int) -> LookupFile:
         """Return a segment's open lookup file, for use within one `ReadCache.do` only. Raises CorruptionError."""
-        known = self._opened.get(number)
+        known = self.opened.get(number)
         if known is None:
-            known = self._opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
-            if len(self._opened) > self.open_max:
-                self._opened.popitem(last=False)[1].close()
-        self._opened.move_to_end(number)
+            known = self.opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
+            if len(self.opened) > self.open_max:
+                self.opened.popitem(last=False)[1].close()
+        self.opened.move_to_end(number)
         return known
 
     def _open(self, manifest: Manifest, read_cache: ReadCache) -> LookupFile:
@@ -411,7 +420,7 @@ class Archive:
         name = lookup_name(manifest)
         if (file := read_cache.open(self.disk, name)) is not None:
             try:
-                found = LookupFile(file, read_cache)
+                found = open_lookup(file, read_cache)
             except CorruptionError as error:
                 file.close()
                 raise PageDamagedError(name, 0) from error
@@ -442,7 +451,7 @@ class Archive:
         name, header = damaged.name, self._header_of(damaged.name)
         if header is None:
             raise damaged
-        parts = encode_lookup(*self._segment(header.manifest.number), header.files)
+        parts = self._encode_lookup(*self._segment(header.manifest.number), header.files)
         self._forget(header.manifest.number)
         # The scrubber may be rebuilding the same file in another thread, so this write needs its own temporary name.
         temporary = temporary_name(f"{name}.read")
@@ -452,13 +461,13 @@ class Archive:
         except DiskFullError:
             # The read must not fail, because applying a committed log entry may depend on it. So keep the rebuilt file
             # in memory. The scrubber writes it to disk once there is space.
-            self._opened[header.manifest.number] = LookupFile(file_in_memory(name, parts), self.read_cache)
+            self.opened[header.manifest.number] = open_lookup(file_in_memory(name, parts), self.read_cache)
         else:
             self._report_repaired(name)
 
     def _forget(self, number: int) -> None:
         """Close the segment's lookup file, so that the next read opens it again."""
-        if (known := self._opened.pop(number, None)) is not None:
+        if (known := self.opened.pop(number, None)) is not None:
             known.close()
 
     def _header_of(self, name: str) -> SegmentSummary | None:
@@ -532,7 +541,7 @@ class Archive:
             yield from self._groups.rewrite(header.manifest.number)
 
     def _rewrite_lookup(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
-        yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
+        yield from publish(self.disk, lookup_name(manifest), self._encode_lookup(segment, manifest, files))
         with self.read_cache.lock:
             self._forget(manifest.number)
 
@@ -564,28 +573,3 @@ class Archive:
         yield from self._rewrite_lookup(segment, header.manifest, files)
         self.sealed.replace_files(header.manifest, files)
         yield from self._groups.rewrite(header.manifest.number)
-
-
-# `derive_all` does nothing for fewer segments than this. `Archive.open` builds their files fast enough on one thread.
-_PARALLEL_SEGMENTS_MIN: Final = 6
-
-
-def derive_all(root: Path, cluster_id: str) -> None:
-    """Build the lookup files and the index for a data directory that has only segments, using several threads.
-
-    This speeds up a restore. Raises CorruptionError if a segment differs from what was sealed.
-    """
-    disk, store = RealDisk(root), ParquetStore()
-    chain_reader = ChainReader(disk, store)
-    manifests = chain_reader.manifests(cluster_id)
-    if len(manifests) < _PARALLEL_SEGMENTS_MIN:
-        return
-    disk.make_folder(DERIVED_FOLDER)
-    ahead = BackgroundDeriver(disk, chain_reader)
-    try:
-        list(ahead.ready(manifests, KeyHasher(disk.random_u32() << 32 | disk.random_u32()), waits=True))
-    finally:
-        ahead.stop()
-    with closing(Archive.open(disk, cluster_id, store)) as archive, suppress(DiskFullError):
-        while archive.index.has_work:
-            run_steps(archive.index.work())

@@ -7,6 +7,7 @@ import os
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from raftpay.history.chain import FOLDER, Manifest, SegmentNames, file_name, lookup_name, segments_in
@@ -25,11 +26,11 @@ _THREADS: Final = min(3, _PROCESSORS)
 _WAITING_MAX: Final = 8
 
 
-def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest) -> None:
+def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest, *, is_row_major: bool) -> None:
     """Write a segment's lookup file and index file. Raises CorruptionError if its rows do not match its digest."""
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
     segment = chain_reader.segment(manifest)
-    run_steps(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
+    run_steps(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files, is_row_major=is_row_major)))
     name = run_name(range(manifest.number, manifest.number + 1))
     run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
 
@@ -62,7 +63,9 @@ class BackgroundDeriver:
             number, previous = self._waiting[-1][0].number + 1, self._waiting[-1][0].digest
         return list(self._chain_reader.manifests_among(self._names, number, previous))
 
-    def ready(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
+    def ready(
+        self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool, is_row_major: bool
+    ) -> Iterator[Manifest]:
         """Add `manifests` to the queue, and yield the queued segments in order as their files are finished.
 
         `manifests` must come from `fetched`. With `waits`, this ends when the queue is empty, and otherwise as soon
@@ -73,9 +76,8 @@ class BackgroundDeriver:
                 yield manifest
                 continue
             self._threads = self._threads or ThreadPoolExecutor(_THREADS, "raftpay deriving")
-            self._waiting.append(
-                (manifest, self._threads.submit(derive, self._disk, self._chain_reader, hasher, manifest))
-            )
+            work = partial(derive, self._disk, self._chain_reader, hasher, manifest, is_row_major=is_row_major)
+            self._waiting.append((manifest, self._threads.submit(work)))
             yield from self._derived(_WAITING_MAX)
         yield from self._derived(0 if waits else _WAITING_MAX)
         if waits:

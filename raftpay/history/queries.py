@@ -177,7 +177,7 @@ class TargetSums:
 
 
 _NUMBERS: Final = [name for name in TRANSFERS.numbers if name not in BALANCES]
-_OTHER_TEXTS: Final = [column for column in COLUMNS if column.name in TRANSFERS.texts and column.name != "id"]
+_OTHER_TEXTS: Final = [name for name in TRANSFERS.texts if name != "id"]
 _in_order: Final = itemgetter(*LedgerRow.__struct_fields__)
 _FILTERED: Final = ("flags", "timestamp", "code")
 _FEW: Final = 16
@@ -481,9 +481,9 @@ class SealedFiles:
         else:
             cells = dict(zip(numbers, zip(*lookup.tuples(places, numbers), strict=True), strict=True))
         cells["row"] = [first + place for place in places]
-        cells["id"] = lookup.ids(places) if ids is None else ids
-        for column in _OTHER_TEXTS:
-            cells[column.name] = lookup.texts(column, places)
+        cells |= (
+            lookup.texts(places, TRANSFERS.texts) if ids is None else {"id": ids, **lookup.texts(places, _OTHER_TEXTS)}
+        )
         links = zip(cells["flags"], cells["link"], strict=True)
         cells["target_id"] = [self._id_of_row(link) if flags & TARGETED else "" for flags, link in links]
         return cells

@@ -76,3 +76,14 @@ def run_slices(slices: Slices[Answer]) -> Answer:
         except StopIteration as end:
             answer: Answer = end.value
             return answer
+
+
+def try_slices(slices: Slices[Answer]) -> Answer | None:
+    """Run the generator to its end without pausing, and return its result. Return None if it would have to wait."""
+    try:
+        while next(slices) is None:
+            continue
+    except StopIteration as end:
+        answer: Answer = end.value
+        return answer
+    return None

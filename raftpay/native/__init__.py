@@ -1,7 +1,7 @@
 """The optional Cython extensions that speed up the ledger and its history on disk.
 
 applying.pyx applies transfers from the log to the ledger's columns. sealing.pyx writes those columns to files.
-paging.pyx reads an account's rows from those files into replies.
+paging.pyx reads rows from those files and from memory into replies.
 
 Without them, Python code does the same work several times more slowly. Set RAFTPAY_PURE=1 to switch them off.
 """

@@ -9,9 +9,9 @@ cdef class Output:
     def __cinit__(self):
         self._data = bytearray(PAGE_BYTES)
 
-    cdef char *grow(self, Py_ssize_t more) except NULL:
+    cdef inline char *grow(self, Py_ssize_t more) except NULL:
         """Append `more` uninitialised bytes, and return their address, which is valid until the next call."""
-        if self.size + more > len(self._data):
+        if self.size + more > PyByteArray_GET_SIZE(self._data):
             PyByteArray_Resize(self._data, 2 * self.size + more)
         self.size += more
         return PyByteArray_AS_STRING(self._data) + self.size - more
@@ -23,7 +23,7 @@ cdef class Output:
         memcpy(self.grow(size), data, size)
         return 0
 
-    cdef int _tagged(self, int tag, uint64 number, int width) except -1:
+    cdef inline int _tagged(self, int tag, uint64 number, int width) except -1:
         cdef char *to = self.grow(1 + width)
         cdef int at
         to[0] = <char>tag
@@ -48,13 +48,33 @@ cdef class Output:
             self._tagged(0xD9 + order, size, 1 << order)
         return self.put(data, size)
 
+    cdef int name(self, str name) except -1:
+        cdef Py_ssize_t size
+        cdef const char *data = PyUnicode_AsUTF8AndSize(name, &size)
+        return self.text(data, size)
+
+    cdef bytes as_array(self, int64 count):
+        """Return what has been written, which is `count` values, as an array."""
+        assert count <= 0xFFFF
+        cdef int head = 1 if count < 16 else 3
+        cdef bytes whole = PyBytes_FromStringAndSize(NULL, head + self.size)
+        cdef char *to = PyBytes_AS_STRING(whole)
+        if count < 16:
+            to[0] = <char>(0x90 + count)
+        else:
+            to[0], to[1], to[2] = <char>0xDC, <char>(count >> 8), <char>count
+        memcpy(to + head, self.start(), self.size)
+        return whole
+
     cdef bint try_pairs(self, const char *data, Py_ssize_t size) except -1:
-        """Write stored metadata JSON as a msgpack map. Return False if the JSON has an escaped character."""
+        """Write stored metadata JSON as a msgpack map. Write nothing and return False if it is not that simple."""
         cdef Py_ssize_t at, quotes = 0, start = 0
         for at in range(size):
             if data[at] == b"\\":
                 return False
             quotes += data[at] == b'"'
+        if quotes % 4:
+            return False
         if quotes < 4 * 16:
             self._tagged(0x80 + quotes // 4, 0, 0)
         else:
@@ -64,4 +84,30 @@ cdef class Output:
                 if start:
                     self.text(data + start, at - start)
                 start = 0 if start else at + 1
-        return quotes % 4 == 0
+        return True
+
+
+@cython.final
+cdef class Form:
+    """A template for one type of record, as `_form_of` in history/reply_encoding.py makes it.
+
+    It has `count` placeholders. Each is the number of a cell, and follows the literal bytes up to its entry in `_ends`.
+    """
+
+    cdef bytes _literals
+    cdef int count
+    cdef int[CELLS_MAX] cells
+    cdef int[CELLS_MAX + 2] _ends
+
+    def __cinit__(self, list literals not None, list cells not None):
+        assert len(literals) == len(cells) + 1 <= CELLS_MAX
+        self._literals, self.count = b"".join(literals), len(cells)
+        for at, literal in enumerate(literals):
+            self._ends[<int>at + 1] = self._ends[<int>at] + len(literal)
+        for at, cell in enumerate(cells):
+            assert 0 <= cell <= CELLS_MAX
+            self.cells[<int>at] = cell
+
+    cdef inline int put_literal(self, Output output, int at) except -1:
+        """Write the bytes before placeholder number `at`, or those after the last one if `at` is `count`."""
+        return output.put(PyBytes_AS_STRING(self._literals) + self._ends[at], self._ends[at + 1] - self._ends[at])

@@ -10,11 +10,13 @@ import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Self
 
 from raftpay.config import HistoryConfig, ScrubConfig
 from raftpay.errors import DamagedFileError, DiskFullError, EntryFailedError, StorageError
 from raftpay.history.archive import Archive
+from raftpay.history.index.lookup_format import ROW_MAJOR_VERSION
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Ledger
 from raftpay.ledger.slices import DiskJob, HistoryWait
@@ -152,12 +154,16 @@ class Replica:
     def _open_archive(self) -> Archive:
         """Open the sealed history. Missing index and lookup files are rebuilt, in memory if the disk is full."""
         cluster_id, cache_bytes = self._options.journal.cluster_id, self._options.history.cache_bytes_max
+        # A snapshot names summaries only once the cluster cannot go back to an older release.
+        newest = self.snapshots.newest
+        is_upgraded = newest is not None and has_summaries(newest.header.files)
+        open_archive = partial(self._parts.archive, cache_bytes=cache_bytes, writes_row_major=is_upgraded)
         try:
-            return self._parts.archive(self.disk, cluster_id, cache_bytes=cache_bytes)
+            return open_archive(self.disk, cluster_id)
         except DiskFullError as error:
             logger.warning("no disk space for derived files, keeping them in memory error=%s", error)
         spill = SpillDisk(self.disk)
-        archive = self._parts.archive(spill, cluster_id, cache_bytes=cache_bytes)
+        archive = open_archive(spill, cluster_id)
         spill.is_spilling = False
         return archive
 
@@ -209,11 +215,14 @@ class Replica:
         self.sealer.on_damaged.append(self._table_damaged)
         raft.health.on_second.append(self._check_summaries)
         self.machine.join(self)
-        self.machine.on_applied.append(self.sealer.look)
+        self.machine.on_applied += self._choose_lookup_layout, self.sealer.look
         self.ledger.on_progress.append(raft.keep_alive)
         self.archive.on_repaired.append(self.scrubber.note_repaired_in_use)
         for index in self.archive.indexes:
             index.on_damaged.append(self._index_damaged)
+
+    def _choose_lookup_layout(self) -> None:
+        self.archive.writes_row_major |= self.raft.command_version >= ROW_MAJOR_VERSION
 
     def _call_guarded(self, done: StepsDone, error: StorageError | None) -> None:
         self.raft.call_guarded(done, error)
@@ -245,6 +254,7 @@ class Replica:
         self.raft.cross_checks.divergence.record_sample(index, digest, turns)
 
     def note_snapshot_loaded(self) -> None:
+        self._choose_lookup_layout()
         self.fetcher.note_snapshot_loaded()
         self.sealer.maintain_indexes()
 

@@ -5,12 +5,12 @@ This module and what it imports must work without the server's libraries.
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
 from raftpay import protocol
-from raftpay.ledger import ChangePage, Ledger
+from raftpay.ledger import AccountQuery, ChangePage, Ledger
 from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
 from raftpay.protocol import Operation, Operations
@@ -21,6 +21,21 @@ from raftpay.server.account_scope import AccountsUsed
 from raftpay.server.change_feed import changes_after, pre_encode
 from raftpay.server.query_replies import LookupReply
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
+
+
+class QuickReplies(Protocol):
+    """Answers the most common queries faster than the ledger does (history/quick_replies.py).
+
+    A method returns something that is encoded like the ledger's own answer, or None if the ledger must be asked.
+    """
+
+    def accounts(self, ids: list[str]) -> object: ...
+
+    def transfers(self, ids: list[str], prefix: str) -> object: ...
+
+    def balance_at(self, account_id: str, time: int) -> object: ...
+
+    def account_page(self, query: AccountQuery, *, with_balances: bool) -> object: ...
 
 
 class QueryContext(Struct, frozen=True):
@@ -34,6 +49,7 @@ class QueryContext(Struct, frozen=True):
     name: str = ""
     prefix: str = ""
     reply_bytes_max: int = MESSAGE_BYTES_MAX
+    quick: QuickReplies | None = None
 
 
 # A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
@@ -63,8 +79,33 @@ def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object
     return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
 
 
-def _lookup(find: Callable[[LookupReply], object]) -> QueryFunction:
-    return lambda ledger, at, request: find(LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max))
+def _lookup(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> LookupReply:
+    return LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max)
+
+
+def _accounts(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> object:
+    return (at.quick and at.quick.accounts(request.ids)) or _lookup(ledger, at, request).accounts()
+
+
+def _transfers(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> object:
+    return (at.quick and at.quick.transfers(request.ids, at.prefix)) or _lookup(ledger, at, request).transfers()
+
+
+def _balance_at(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> object:
+    found = at.quick and at.quick.balance_at(request.account_id, request.time)
+    return found or ledger.queries.balance_at(request.account_id, request.time)
+
+
+def _account_page(*, with_balances: bool) -> QueryFunction:
+    def answer(ledger: Ledger, at: QueryContext, request: protocol.HistoryRequest) -> object:
+        found = at.quick and at.quick.account_page(request.query, with_balances=with_balances)
+        return found or ledger.queries.account_reply(request.query, with_balances=with_balances)
+
+    return answer
+
+
+def _page_rows(request: protocol.HistoryRequest) -> int:
+    return request.query.limit
 
 
 def _in(*fields: str) -> AccountsUsed:
@@ -77,13 +118,9 @@ ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id
 
 QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
     Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
-    Operations.lookup_accounts: LedgerQuery(
-        _lookup(LookupReply.accounts), lambda request: request.ids, lambda request: len(request.ids)
-    ),
-    Operations.lookup_transfers: LedgerQuery(
-        _lookup(LookupReply.transfers), NO_ACCOUNT, lambda request: len(request.ids)
-    ),
-    Operations.lookup_transactions: LedgerQuery(_lookup(LookupReply.transactions), NO_ACCOUNT),
+    Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
+    Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
+    Operations.lookup_transactions: LedgerQuery(lambda *given: _lookup(*given).transactions(), NO_ACCOUNT),
     Operations.lookup_refusals: LedgerQuery(
         lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
         NO_ACCOUNT,
@@ -94,15 +131,9 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
         NO_ACCOUNT,
         lambda request: len(request.ids),
     ),
-    Operations.account_transfers: LedgerQuery(
-        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
-    ),
-    Operations.account_balances: LedgerQuery(
-        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=True), _QUERIED
-    ),
-    Operations.balance_at: LedgerQuery(
-        lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), NAMED_ACCOUNT
-    ),
+    Operations.account_transfers: LedgerQuery(_account_page(with_balances=False), _QUERIED, _page_rows),
+    Operations.account_balances: LedgerQuery(_account_page(with_balances=True), _QUERIED, _page_rows),
+    Operations.balance_at: LedgerQuery(_balance_at, NAMED_ACCOUNT, lambda _: 1),
     Operations.query_transfers: LedgerQuery(
         lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), NO_ACCOUNT
     ),

@@ -23,9 +23,11 @@ from raftpay.errors import (
     Rejected,
     TooLargeError,
 )
+from raftpay.history.quick_replies import CompiledReplies
 from raftpay.ledger import ChangePage, Ledger
 from raftpay.ledger.slices import Slices
 from raftpay.protocol import (
+    AccountsRequest,
     LedgerClock,
     LookupRequest,
     Operation,
@@ -90,6 +92,7 @@ class Service:
         raft, self._machine = replica.raft, replica.machine
         self._host, self._fetcher = host, replica.fetcher
         mode = BackupMode(config.backup, replica, protection)
+        self._quick = CompiledReplies(replica.ledger, replica.archive) if replica.archive.is_compiled else None
         self.lifecycle = Lifecycle(replica, protection, mode, host)
         self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
         self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for or mode.refusal)
@@ -247,6 +250,7 @@ class Service:
             caller.name,
             caller.accounts,
             size_bytes,
+            self._quick,
         )
         try:
             reply = answer(self._ledger, context, strip_lineage(request, lineage))
@@ -264,7 +268,7 @@ class Service:
             # The ledger raises ValueError for a value out of range. Its message starts with the name of the field.
             call.refuse(INVALID, f"query.{error}")
         else:
-            if caller.accounts:
+            if caller.accounts and isinstance(request, AccountsRequest):
                 reply = filter_own_accounts(reply, caller.accounts)
             # A change feed page has no size limit. Linked transfers share one page, which the reader cannot skip.
             size_bytes_max = None if isinstance(reply, ChangePage) else size_bytes

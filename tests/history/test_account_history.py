@@ -6,14 +6,16 @@ from datetime import date
 from random import Random
 from uuid import UUID
 
+import numpy as np
 import pytest
-from msgspec import Raw, msgpack, structs
+from msgspec import DecodeError, Raw, msgpack, structs
 
 from raftpay import native
 from raftpay.history.account_history import compiled_pager
 from raftpay.history.archive import Archive
 from raftpay.history.index.lookup_format import LookupField, LookupSection
-from raftpay.history.index.lookup_reader import LookupFile
+from raftpay.history.index.lookup_reader import open_lookup
+from raftpay.history.index.lookup_records import BLOCK_BYTES, salts_of, with_checksums
 from raftpay.history.index.pages import PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.history.queries import SealedFiles
@@ -74,6 +76,7 @@ def state(tmp_path):
             for ledger in (found.sealed, found.kept):
                 ledger.apply(Command(17 * 10**17 + number * 10**8, [request]))
         for segment in found.sealed.segments():
+            archive.writes_row_major = segment.number % 2 == 1
             run(archive.seal(segment.rows()))
         found.sealed.drop_before(archive.segments)
         yield found
@@ -126,7 +129,7 @@ def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(state, monkeypatch):
 
 def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(state, tmp_path):
     path, query = tmp_path / state.archive.derived[0], AccountQuery("a")
-    whole = path.read_bytes()
+    whole, state.archive.writes_row_major = path.read_bytes(), False
     path.write_bytes(whole[:4100] + bytes([whole[4100] ^ 1]) + whole[4101:])
 
     page = run_slices(state.sealed.queries.account_reply(query, with_balances=True))
@@ -135,21 +138,33 @@ def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(state, tmp_path):
     assert path.read_bytes() == whole
 
 
-def garbled(dice, file):
-    """With wrong numbers in its header or in a section, and right crcs."""
-    lookup, data = LookupFile(file, ReadCache()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
+def garbled(dice, file, folder=None):
+    """With wrong numbers in its header or in a section, and right checksums. It is in memory without a `folder`."""
+    lookup, data = open_lookup(file, ReadCache()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
     name, section = dice.choice([*lookup.header.sections.items()])
     for _ in range(dice.choice((1, 30)) * bool(section.size)):
         data[lookup._start + section.start + dice.randrange(section.size)] = dice.choice((0, 255, dice.randrange(256)))
-    lookup = LookupFile(file_in_memory(file.name, PagedContent(bytes(data))), ReadCache())
+    if lookup.header.records:
+        salts = salts_of(lookup.header.manifest.digest)
+        for part, width, salt in zip(("rows", "directory"), (lookup.header.row_bytes, BLOCK_BYTES), salts, strict=True):
+            start, size = structs.astuple(lookup.header.sections[part])
+            with_checksums(np.frombuffer(data, np.uint8, size, lookup._start + start).reshape(-1, width), salt)
+    if folder is None:
+        lookup = open_lookup(file_in_memory(file.name, PagedContent(bytes(data))), ReadCache())
+    else:
+        (folder / "garbled").write_bytes(b"".join(PagedContent(bytes(data))))
+        lookup = open_lookup(RealDisk(folder).open("garbled"), ReadCache())
     odd = dice.choices((-(2**63), -1, 0, 1, 3, 8, 9, 320, 4092, 2**31, 2**47, 2**63 - 1, 2**64 - 1), k=3)
-    match dice.randrange(6):
+    match dice.randrange(7):
         case 0:
             lookup.header.sections[name] = LookupSection(dice.choice((section.start, odd[0])), odd[1])
         case 1:
             lookup._fields[dice.choice([*lookup._fields])] = LookupField(*dice.choice(((0, 8), odd[:2])), odd[2])
         case 2:
             lookup.header = structs.replace(lookup.header, row_bytes=odd[0], has_uuids=odd[1] > 8)
+        case 3 if layout := lookup.header.records:
+            wrong = {dice.choice(layout.__struct_fields__[1:]): odd[0]}
+            lookup.header = structs.replace(lookup.header, records=structs.replace(layout, **wrong))
     return lookup
 
 
@@ -163,13 +178,13 @@ def test_no_file_makes_it_read_out_of_bounds():
     pager, files = compiled_pager(archive), [pair.disk.open(next(archive.derived_of(number))) for number in numbers]
     for _ in range(1000):
         number, names = dice.choice(numbers), dice.choice((None, (state.account_ids, state.currencies)))
-        archive._opened[number] = garbled(dice, files[number])
+        archive.opened[number] = garbled(dice, files[number])
         try:
-            with suppress(UnicodeDecodeError):
+            with suppress(UnicodeDecodeError, DecodeError):
                 pager.rows(0, RowQuery(dice.randrange(20), 999, 999, names=names), 999, numbers)
                 pager.last_row(1, dice.randrange(200), dice.randrange(state.time), numbers[::-1])
         except PageDamagedError:
             refused += 1
-        del archive._opened[number]
+        del archive.opened[number]
 
     assert 100 < refused < 900

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import CorruptionError
-from raftpay.history import archive
-from raftpay.history.archive import Archive, derive_all
+from raftpay.history.archive import Archive
+from raftpay.history.derive_all import derive_all
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
@@ -18,7 +18,7 @@ from tests.replica.test_replay import CLUSTER, node
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A data directory whose derived files are missing."""
-    monkeypatch.setattr(archive, "_PARALLEL_SEGMENTS_MIN", 2)
+    monkeypatch.setattr("raftpay.history.derive_all._PARALLEL_SEGMENTS_MIN", 2)
     path = node(tmp_path / "n1")
     shutil.rmtree(path / "index")
     return path

@@ -63,6 +63,7 @@ class SideBySide:
                 accounts=self.dice.choice((0, 0, 1, 4)),
                 is_out_of_order=self.dice.random() < 0.3,
             )
+            self.archive.writes_row_major = segment.number % 3 != 1
             run(self.archive.seal(segment))
             self.plain.seal(segment)
 

@@ -25,7 +25,6 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.row import COLUMNS
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.sealer import Sealer
 from raftpay.server.node import Node
@@ -74,8 +73,7 @@ def sealed_transfers(node: Node) -> list[Transfer]:
     for number in (0, segments // 2, segments - 1):
         lookup = node.replica.archive.lookup(number)
         places = (0, len(lookup) // 2, len(lookup) - 1)
-        (reference,) = (column for column in COLUMNS if column.name == "reference")
-        texts = zip(lookup.ids(places), lookup.texts(reference, places), strict=True)
+        texts = zip(*lookup.texts(places, ("id", "reference")).values(), strict=True)
         found += [Transfer(id_, "alice", "bob", 1, reference=reference) for id_, reference in texts]
     return found
 

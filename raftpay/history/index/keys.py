@@ -85,14 +85,15 @@ class KeyHasher:
     def __init__(self, seed: int) -> None:
         self.seed = seed
         digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in KeyKind]
-        self._keys = [
+        # For each KeyKind, the seed, the factor and the mark that `fingerprints` takes.
+        self.keys = [
             (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, OTHER_KEYS if kind else 0)
             for kind, digest in enumerate(digests)
         ]
 
     def of(self, kind: KeyKind, texts: PackedKeys) -> "array[int]":
         made = native.sealing.fingerprints if native.IS_COMPILED else fingerprints
-        return made(texts.data, texts.starts, texts.ends, self._keys[kind])
+        return made(texts.data, texts.starts, texts.ends, self.keys[kind])
 
 
 def fingerprints(

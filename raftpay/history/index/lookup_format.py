@@ -5,12 +5,16 @@ old transfer is retried or refunded. Each node builds the file from the segment,
 
 Rows have a fixed width. Each number is stored minus its column's minimum, in as few bytes as the column's range needs.
 If all ids are UUIDs, they take 16 bytes each. Accounts, and the clients that sent the transfers (*callers*), are stored
-as numbers instead of names. lookup_reader.py reads the file.
+as numbers instead of names. lookup_reader.py reads the file, which has one of two layouts:
+
+- The *row-major* layout keeps a row's texts with its numbers, so that one read gets the whole row (lookup_records.py).
+- The *columnar* layout has sections for each text column. Releases before 0.5.0 know only this one, and would rebuild
+  every row-major file. So a node writes it for as long as the cluster may go back to such a release.
 """
 
 import binascii
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -25,7 +29,6 @@ from raftpay.history.columns import (
     AccountMoves,
     Numbers,
     SegmentColumns,
-    TableColumns,
     ends_of,
     extremes_of,
     lengths_of,
@@ -33,11 +36,14 @@ from raftpay.history.columns import (
     sealed_columns,
     utf8_of,
 )
+from raftpay.history.index import lookup_records
 from raftpay.history.index.pages import PagedContent, PagedFile, page_multiple
 from raftpay.ledger.row import EXPIRY, FIRST_VERSION, NO_LINK, NOTE, TEXT, VERSIONS
 from raftpay.storage.disk import DiskFile
 from raftpay.storage.snapshots import StateFile
 
+# Nodes write row-major files once this command version is in force.
+ROW_MAJOR_VERSION: Final = 6
 UUID_BYTES: Final = 16
 # Readers keep every 512th entry of the file's sorted list of accounts in memory, so a search reads only one part of it.
 HEAD_STRIDE: Final = 512
@@ -46,7 +52,8 @@ MARKS: Final = 128
 # In a segment with fewer rows than this, an entry of the index from accounts to rows takes three bytes instead of four.
 # Segments in the formats of older releases always use four, so that those releases can read them.
 _SHORT_ENTRIES_ROWS: Final = 1 << 23
-_MAGIC: Final = b"raftpayL"
+_COLUMNAR_MAGIC: Final = b"raftpayL"
+_ROW_MAJOR_MAGIC: Final = b"raftpayR"
 _HEAD: Final = struct.Struct("<8sII")
 _UUID_CHARACTERS: Final = 36
 _DASHES: Final = [8, 13, 18, 23]
@@ -70,6 +77,21 @@ class LookupField(msgspec.Struct, frozen=True, array_like=True):
     least: int
 
 
+class RecordLayout(msgspec.Struct, frozen=True, array_like=True):
+    """What the header of a row-major file says about its rows and its directory (lookup_records.py)."""
+
+    # By the name of each text column, the field with the size of the row's text. For `caller` it has the caller's
+    # number instead. The field `long_texts` says where the row's texts begin in that section, if they are there.
+    fields: dict[str, LookupField]
+    # A row's texts are at this offset in the row if they have at most `texts_bytes` bytes together.
+    texts_offset: int
+    texts_bytes: int
+    # The directory has `entries` entries of `entry_bytes` bytes. Each is an account << `place_bits` | a row's place.
+    entries: int
+    entry_bytes: int
+    place_bits: int
+
+
 class LookupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The header of a lookup file, which describes the segment and says where the file's sections are."""
 
@@ -89,40 +111,34 @@ class LookupHeader(msgspec.Struct, frozen=True, array_like=True):
     # For each text column, optional hints from which a reader estimates where a row's string is, to prefetch it. The
     # column's bytes are cut into `MARKS` equal parts. Each hint (4 bytes) is the row at which one part begins.
     marks: dict[str, bytes] = {}
+    # This is None in a columnar file.
+    records: RecordLayout | None = None
+
+
+class _Body(msgspec.Struct, frozen=True):
+    """The sections of a lookup file by name, and the fields of its header that depend on the layout."""
+
+    parts: dict[str, bytes | memoryview]
+    row_bytes: int
+    fields: list[LookupField]
+    marks: dict[str, bytes] = {}
+    records: RecordLayout | None = None
 
 
 _decode_header: Final = msgspec.msgpack.Decoder(LookupHeader).decode
 
 
-def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> PagedContent:
+def encode_lookup(
+    segment: SegmentColumns, manifest: Manifest, files: list[StateFile], *, is_row_major: bool
+) -> PagedContent:
     """Return the contents of a segment's lookup file: the header, then the sections, each starting on a new page."""
     transfers = segment.transfers
     timestamps = transfers.numbers["timestamp"]
-    fields, rows = _pack_rows(transfers)
-    parts: dict[str, bytes | memoryview] = {"rows": rows}
-    marks: dict[str, bytes] = {}
     uuids = _pack_uuids(transfers.texts["id"], transfers.numbers)
-    for column in sealed_columns(segment.version):
-        if column.name == "id" and uuids is not None:
-            parts["ids"] = uuids
-        elif column.name == "caller":
-            names, parts["caller_numbers"] = _numbered(transfers.texts["caller"])
-            parts["callers"], parts["caller_ends"] = _pack_texts(names)
-        elif column.type == TEXT:
-            texts, ends = parts[column.plural], parts[f"{column.name}_ends"] = _pack_texts(transfers.texts[column.name])
-            if texts:
-                firsts = (np.arange(MARKS) * len(texts) // MARKS).astype("<u4")
-                marks[column.plural] = np.frombuffer(ends, "<u4").searchsorted(firsts, "right").astype("<u4").tobytes()
-    parts["failed"], parts["failed_ends"] = _pack_texts(segment.failed.texts["id"])
-    if segment.version >= CALLERS_VERSION:
-        parts["failed_callers"], parts["failed_caller_ends"] = _pack_texts(segment.failed.texts["caller"])
-        parts["refusals"] = np.column_stack([segment.failed.numbers[name] for name in ("result", "place")]).tobytes()
-    parts |= _pack_moves(without_notes(segment.moves, transfers.numbers["flags"]))
-    if segment.version >= CALLERS_VERSION and len(transfers) < _SHORT_ENTRIES_ROWS:
-        parts["short_entries"] = np.frombuffer(parts.pop("entries"), np.uint8).reshape(-1, 4)[:, :3].tobytes()
+    body = _row_major_body(segment, uuids, manifest.digest) if is_row_major else _columnar_body(segment, uuids)
     sections: dict[str, LookupSection] = {}
     start = 0
-    for name, data in parts.items():
+    for name, data in body.parts.items():
         sections[name] = LookupSection(start, len(data))
         start += page_multiple(len(data))
     header = LookupHeader(
@@ -132,19 +148,94 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
         time_max=int(timestamps.max()) if len(timestamps) else 0,
         is_ascending=bool((timestamps[1:] >= timestamps[:-1]).all()),
         has_uuids=uuids is not None,
-        row_bytes=sum(field.width for field in fields),
-        fields=fields,
+        row_bytes=body.row_bytes,
+        fields=body.fields,
         sections=sections,
-        marks=marks,
+        marks=body.marks,
+        records=body.records,
     )
-    # Omit the fields that the segment's format version lacks, so that older releases can read the header. The first
-    # version has no `version` in the manifest, and versions before CALLERS_VERSION have no `marks`.
+    # Omit the fields that older releases do not write, so that they can read the header. The first version has no
+    # `version` in the manifest, versions before CALLERS_VERSION have no `marks`, and columnar files have no `records`.
     stored_manifest = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
-    body = msgspec.msgpack.encode(
-        (stored_manifest, *astuple(header)[1 : None if segment.version >= CALLERS_VERSION else -1])
-    )
-    head = _HEAD.pack(_MAGIC, manifest.version, len(body)) + body
-    return PagedContent(head, *parts.values())
+    end = None if is_row_major else -1 if segment.version >= CALLERS_VERSION else -2
+    encoded = msgspec.msgpack.encode((stored_manifest, *astuple(header)[1:end]))
+    head = _HEAD.pack(_ROW_MAJOR_MAGIC if is_row_major else _COLUMNAR_MAGIC, manifest.version, len(encoded)) + encoded
+    return PagedContent(head, *body.parts.values())
+
+
+def _columnar_body(segment: SegmentColumns, uuids: bytes | None) -> _Body:
+    transfers = segment.transfers
+    numbers = {name: transfers.numbers[name] for name in transfers.table.numbers}
+    fields, row_bytes = _fields_of(numbers)
+    rows = np.empty((len(transfers), row_bytes), np.uint8)
+    _put_numbers(rows, numbers, fields)
+    parts: dict[str, bytes | memoryview] = {"rows": memoryview(rows.reshape(-1).data)}
+    marks: dict[str, bytes] = {}
+    for column in sealed_columns(segment.version):
+        if column.name == "id" and uuids is not None:
+            parts["ids"] = uuids
+        elif column.name == "caller":
+            names, callers = _numbered(transfers.texts["caller"])
+            parts["caller_numbers"] = callers.tobytes() if len(names) > 1 else b""
+            parts["callers"], parts["caller_ends"] = _pack_texts(names)
+        elif column.type == TEXT:
+            texts, ends = parts[column.plural], parts[f"{column.name}_ends"] = _pack_texts(transfers.texts[column.name])
+            if texts:
+                firsts = (np.arange(MARKS) * len(texts) // MARKS).astype("<u4")
+                marks[column.plural] = np.frombuffer(ends, "<u4").searchsorted(firsts, "right").astype("<u4").tobytes()
+    parts |= _pack_failed(segment)
+    parts |= _pack_moves(without_notes(segment.moves, transfers.numbers["flags"]))
+    if segment.version >= CALLERS_VERSION and len(transfers) < _SHORT_ENTRIES_ROWS:
+        parts["short_entries"] = np.frombuffer(parts.pop("entries"), np.uint8).reshape(-1, 4)[:, :3].tobytes()
+    return _Body(parts, row_bytes, [*fields.values()], marks)
+
+
+def _row_major_body(segment: SegmentColumns, uuids: bytes | None, digest: bytes) -> _Body:
+    transfers, parts = segment.transfers, dict[str, bytes | memoryview]()
+    numbers = {name: transfers.numbers[name] for name in transfers.table.numbers}
+    texts, totals = list[tuple[bytes, Numbers]](), np.zeros(len(transfers), np.int64)
+    for name in transfers.table.texts:
+        if name == "caller":
+            names, numbers[name] = _numbered(transfers.texts[name])
+            parts["callers"], parts["caller_ends"] = _pack_texts(names)
+            continue
+        if name == "id" and uuids is not None:
+            is_named = _are_named(transfers.numbers)
+            data = uuids if is_named.all() else np.frombuffer(uuids, f"V{UUID_BYTES}")[is_named].tobytes()
+            sizes = is_named * np.int64(UUID_BYTES)
+        elif data := utf8_of(transfers.texts[name]):
+            sizes = np.diff(ends_of(transfers.texts[name]), prepend=0)
+        else:
+            continue
+        numbers[name] = sizes
+        totals += sizes
+        texts.append((data, sizes))
+    texts_bytes = lookup_records.choose_texts_bytes(totals)
+    if (is_long := totals > texts_bytes).any():
+        numbers[lookup_records.LONG_TEXTS] = np.cumsum(totals * is_long) - totals * is_long
+    fields, texts_offset = _fields_of(numbers)
+    rows = lookup_records.new_records(len(transfers), texts_offset + texts_bytes)
+    _put_numbers(rows, numbers, fields)
+    parts[lookup_records.LONG_TEXTS] = lookup_records.put_texts(rows, texts_offset, texts_bytes, texts, totals)
+    row_salt, directory_salt = lookup_records.salts_of(digest)
+    parts["rows"] = lookup_records.with_checksums(rows, row_salt)
+    moves = without_notes(segment.moves, transfers.numbers["flags"])
+    place_bits = len(transfers).bit_length()
+    blocks, parts["heads"], entry_bytes = lookup_records.pack_directory(moves, place_bits)
+    parts["directory"] = lookup_records.with_checksums(blocks, directory_salt)
+    stored = [fields.pop(name) for name in transfers.table.numbers]
+    layout = RecordLayout(fields, texts_offset, texts_bytes, len(moves.entries), entry_bytes, place_bits)
+    return _Body({**parts, **_pack_failed(segment)}, rows.shape[1], stored, records=layout)
+
+
+def _pack_failed(segment: SegmentColumns) -> dict[str, bytes]:
+    """Return the file sections that store the segment's refused ids, by section name."""
+    parts = dict[str, bytes]()
+    parts["failed"], parts["failed_ends"] = _pack_texts(segment.failed.texts["id"])
+    if segment.version >= CALLERS_VERSION:
+        parts["failed_callers"], parts["failed_caller_ends"] = _pack_texts(segment.failed.texts["caller"])
+        parts["refusals"] = np.column_stack([segment.failed.numbers[name] for name in ("result", "place")]).tobytes()
+    return parts
 
 
 def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupHeader, int]:
@@ -154,7 +245,7 @@ def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupH
     """
     pages = pages or PagedFile(file)
     magic, version, length = _HEAD.unpack(pages.read(_HEAD.size, 0))
-    if magic != _MAGIC or version not in VERSIONS:
+    if magic not in (_COLUMNAR_MAGIC, _ROW_MAJOR_MAGIC) or version not in VERSIONS:
         raise CorruptionError(f"{file.name}: not a lookup file, or one of another version")
     try:
         header = _decode_header(pages.read(length, _HEAD.size))
@@ -163,25 +254,25 @@ def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupH
     return header, page_multiple(_HEAD.size + length)
 
 
-def _pack_rows(columns: TableColumns) -> tuple[list[LookupField], memoryview]:
-    fields: list[LookupField] = []
-    offset = 0
-    for name in columns.table.numbers if len(columns) else ():
-        values = columns.numbers[name]
-        least = int(values.min())
-        width = ((int(values.max()) - least).bit_length() + 7) // 8
-        if not fields:
-            width = max(1, width)
-        fields.append(LookupField(offset, width, least))
+def _fields_of(columns: Mapping[str, Numbers]) -> tuple[dict[str, LookupField], int]:
+    """Return the position of each of these columns within a row, and the number of bytes that they take together."""
+    fields, offset = dict[str, LookupField](), 0
+    for name, values in columns.items():
+        least = width = 0
+        if len(values):
+            least = int(values.min())
+            width = max(((int(values.max()) - least).bit_length() + 7) // 8, 0 if fields else 1)
+        fields[name] = LookupField(offset, width, least)
         offset += width
-    rows = np.empty((len(columns), offset), np.uint8)
-    for field, name in zip(fields, columns.table.numbers, strict=False):
-        if not field.width:
-            continue
-        # The subtraction may wrap around, but its bits are still right when read as an unsigned number.
-        differences = np.subtract(columns.numbers[name], field.least, dtype=np.int64).astype("<i8", copy=False)
-        (native.sealing.put_cells if native.IS_COMPILED else put_cells)(differences, rows, field.offset, field.width)
-    return fields or [LookupField(0, 0, 0) for _ in columns.table.numbers], memoryview(rows.reshape(-1).data)
+    return fields, offset
+
+
+def _put_numbers(rows: Numbers, columns: Mapping[str, Numbers], fields: Mapping[str, LookupField]) -> None:
+    for name, field in fields.items():
+        if field.width:
+            # The subtraction may wrap around, but its bits are still right when read as an unsigned number.
+            cells = np.subtract(columns[name], field.least, dtype=np.int64).astype("<i8", copy=False)
+            (native.sealing.put_cells if native.IS_COMPILED else put_cells)(cells, rows, field.offset, field.width)
 
 
 def put_cells(cells: Numbers, rows: Numbers, offset: int, width: int) -> None:
@@ -195,20 +286,17 @@ def _pack_texts(texts: Sequence[str]) -> tuple[bytes, bytes]:
     return (data, ends_of(texts).astype("<u4").tobytes()) if data else (b"", b"")
 
 
-def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
-    """Dictionary-encode a column: return its distinct strings, and each row's index into that list as bytes.
-
-    The indexes are as narrow as possible, and are empty if all rows have the same string.
-    """
+def _numbered(texts: Sequence[str]) -> tuple[list[str], Numbers]:
+    """Dictionary-encode a column: return its distinct strings, and each row's index into that list, a narrow number."""
     if not len(texts) or len({*extremes_of(texts, slice(0, len(texts)))}) == 1:
-        return list(texts[:1]), b""
+        return list(texts[:1]), np.zeros(len(texts), np.uint8)
     known: dict[str, int] = {}
     numbers: list[int] = []
     for piece in pieces_of(texts):
         for text in dict.fromkeys(piece):
             known.setdefault(text, len(known))
         numbers += map(known.__getitem__, piece)
-    return list(known), np.array(numbers, np.min_scalar_type(len(known) - 1).newbyteorder("<")).tobytes()
+    return list(known), np.array(numbers, np.min_scalar_type(len(known) - 1).newbyteorder("<"))
 
 
 def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
@@ -220,10 +308,15 @@ def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
     return AccountMoves(moves.accounts, moves.entries[is_kept], np.append(0, np.cumsum(is_kept))[moves.starts])
 
 
+def _are_named(numbers: dict[str, Numbers]) -> Numbers:
+    """Return for each row whether it has an id. Expiries and the notes of changes to accounts have none."""
+    named: Numbers = (numbers["flags"] != EXPIRY) & ((numbers["flags"] != NOTE) | (numbers["link"] != NO_LINK))
+    return named
+
+
 def _pack_uuids(ids: Sequence[str], numbers: dict[str, Numbers]) -> bytes | None:
     """Pack the ids into 16 bytes each, with zeros for rows without an id. Return None unless all ids are UUIDs."""
-    flags = numbers["flags"]
-    named = (flags != EXPIRY) & ((flags != NOTE) | (numbers["link"] != NO_LINK))
+    named = _are_named(numbers)
     if not named.any() or (lengths_of(ids) != np.where(named, _UUID_CHARACTERS, 0)).any():
         return None
     return (native.sealing.unhex_uuids if native.IS_COMPILED else unhex_uuids)(utf8_of(ids), named.view(np.uint8))

@@ -4,9 +4,12 @@ Every page that is read is verified by its checksum. A `place` is a row's positi
 """
 
 import struct
+from abc import ABC, abstractmethod
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from operator import add
 from typing import Any, Final
 
 import numpy as np
@@ -15,19 +18,22 @@ from numpy.typing import NDArray
 
 from raftpay import native
 from raftpay.history.columns import BALANCES, CALLERS_VERSION, TRANSFERS, Ints, Numbers, tables_of
-from raftpay.history.index.lookup_format import HEAD_STRIDE, UUID_BYTES, LookupField, read_header
+from raftpay.history.index.lookup_format import HEAD_STRIDE, UUID_BYTES, LookupField, LookupHeader, read_header
+from raftpay.history.index.lookup_records import BLOCK_BYTES, LONG_TEXTS, block_entries, salts_of
 from raftpay.history.index.pages import PagedFile
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.ledger.results import NO_REFUSAL, Refusal
-from raftpay.ledger.row import COLUMNS, EXPIRY, NO_LINK, NOTE, TEXT, Column
+from raftpay.ledger.row import COLUMNS, EXPIRY, NO_LINK, NOTE, TEXT
 from raftpay.storage.disk import DiskFile
 
 # Rows that are at most this many rows apart are fetched with one read, together with the rows between them.
 _GAP_ROWS: Final = 256
-# Strings that are on average at most this many bytes apart are fetched with one read.
+# Wide rows must also be at most this many bytes apart, and so must strings on average.
 _GAP_BYTES: Final = 16 * 1024
 # Up to this many rows, plain Python is faster than calling numpy.
 _FEW: Final = 16
+# Up to this many rows, decoding all columns of each is faster than decoding some columns of all.
+_FEW_WHOLE: Final = 3
 # These sections of the file are stored in row order, so a row's position in them can be estimated.
 _BY_ROW: Final = {
     "rows",
@@ -39,7 +45,9 @@ _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
 _UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
 _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
-_NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, LookupField(0, 0, 0))
+_NO_FIELD: Final = LookupField(0, 0, 0)
+_NO_FIELDS: Final = dict.fromkeys((*TRANSFERS.numbers, *TRANSFERS.texts, LONG_TEXTS), _NO_FIELD)
+_COLUMNS: Final = {column.name: column for column in COLUMNS}
 # For each text column stored row by row: its name, the section of its strings, and the section of their end offsets.
 _TEXTS: Final = [
     (one.name, one.plural, f"{one.name}_ends")
@@ -50,25 +58,28 @@ _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
 
 
-class LookupFile:
-    """Reads the lookup file of one segment. Every method raises CorruptionError if the file is damaged."""
+def open_lookup(file: DiskFile, read_cache: ReadCache) -> "LookupFile":
+    """Return a reader for a lookup file of either layout. Raises CorruptionError if its header is damaged."""
+    pages = PagedFile(file, read_cache)
+    header, start = read_header(file, pages)
+    return (ColumnarLookup if header.records is None else RowMajorLookup)(pages, header, start)
 
-    def __init__(self, file: DiskFile, read_cache: ReadCache) -> None:
-        self._pages = PagedFile(file, read_cache)
-        self.header, self._start = read_header(file, self._pages)
-        self._heads: list[int] | None = None
-        # `_varying` has (name, section, file offset of the end offsets) for each text column that is not all empty.
-        found = self.header.sections
-        self._varying = [
-            (name, plural, self._start + found[ends].start)
-            for name, plural, ends in _TEXTS
-            if ends in found and found[ends].size
-        ]
+
+class LookupFile(ABC):
+    """Reads the lookup file of one segment. Every method raises CorruptionError if the file is damaged.
+
+    `start` is the offset of the file's first section.
+    """
+
+    def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
+        self._pages, self.header, self._start = pages, header, start
+        # The first account of each part of the index from accounts to rows, once they have been read.
+        self._heads: Sequence[int] | None = None
         # The client names read so far for the column `caller`, by the number under which the rows refer to them.
         self._caller_names: dict[int, str] = {}
-        stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
+        stored = dict(zip(tables_of(header.manifest.version)[0].numbers, header.fields, strict=True))
         # A column that was introduced after the segment was written reads as 0 in every row.
-        self._fields = _NO_FIELDS | dict(stored)
+        self._fields = _NO_FIELDS | stored | (header.records.fields if header.records else {})
         self._bits = {name: (8 * f.offset, (1 << 8 * f.width) - 1, f.least) for name, f in self._fields.items()}
 
     def __len__(self) -> int:
@@ -76,19 +87,19 @@ class LookupFile:
 
     @cached_property
     def compiled(self) -> "native.paging.File":
-        """This file as an object for the compiled code in native/paging.pyx, which reads an account's rows."""
-
-        def place(name: str) -> tuple[int, int]:
-            found = self.header.sections.get(name)
-            return (0, 0) if found is None else (self._start + found.start, found.size)
-
+        """This file as an object for the compiled code in native/paging.pyx, which reads its rows into replies."""
+        sections = {name: (self._start + one.start, one.size) for name, one in self.header.sections.items()}
         columns = [
-            place(one.plural) + place(f"{one.name}_ends") if one.type == TEXT else astuple(self._fields[one.name])
+            (astuple(self._fields.get(one.name, _NO_FIELD)), one.type == TEXT, one.plural, f"{one.name}_ends")
             for one in COLUMNS
         ]
-        columns += [astuple(self._fields[name]) for name in BALANCES]
-        others = ("rows", "accounts", "account_heads", "entry_starts", "entries", "short_entries", "caller_numbers")
-        return native.paging.File(self._pages, self.header, columns, [*map(place, others)])
+        columns += [(astuple(self._fields[name]), False, "", "") for name in BALANCES]
+        salts = salts_of(self.header.manifest.digest)
+        return native.paging.File(self._pages, self.header, columns, astuple(self._fields[LONG_TEXTS]), sections, salts)
+
+    @abstractmethod
+    def row(self, place: int) -> dict[str, Any]:
+        """Return one row as a dict by column name."""
 
     def read_ahead(self, places: Sequence[int]) -> None:
         """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
@@ -109,46 +120,19 @@ class LookupFile:
         share = (part + max(0, place - first) / max(1, end - first)) / len(marks)
         return self._start + section.start + int(section.size * share)
 
-    def row(self, place: int) -> dict[str, Any]:
-        """Return one row as a dict by column name. Its pages are usually all fetched in one batch of disk reads."""
-        header, start = self.header, self._start
-        sections, width = header.sections, header.row_bytes
-        spans = [(width, start + sections["rows"].start + place * width)]
-        if header.has_uuids:
-            spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
-        # For each string, read the previous row's end offset (its start) and its own. Row 0 starts at 0.
-        spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
-        has_callers = header.manifest.version >= CALLERS_VERSION
-        if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
-            spans.append((sections["callers"].size, start + sections["callers"].start))
-        spans += [(1, self._guess(name, place)) for name in header.marks]
-        pieces = iter(self._pages.pieces(spans))
-        row, cells = int.from_bytes(next(pieces), "little"), _NO_TEXTS.copy()
-        for name, (shift, mask, least) in self._bits.items():
-            cells[name] = (row >> shift & mask) + least
-        if header.has_uuids:
-            digits = next(pieces).hex()
-            cells["id"] = "" if digits == _NO_UUID and self._has_no_id(place) else _uuid_of(digits)
-        spans = []
-        for _, plural, _ in self._varying:
-            first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
-            spans.append((last - first, start + sections[plural].start + first))
-        if is_named:
-            self._caller_names[0] = next(pieces).decode()
-        for at, text in enumerate(self._pages.pieces(spans)):
-            cells[self._varying[at][0]] = text.decode()
-        if has_callers:
-            cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
-        return cells
-
     # ---- Number columns
 
     def columns(self, places: Sequence[int], names: Sequence[str]) -> dict[str, Ints]:
         """Return the named number columns for the rows at `places`, which may ascend or descend."""
-        rows = self._rows(places)
+        return self._columns_in(self._rows(places), names)
+
+    def _columns_in(self, rows: NDArray[np.uint8], names: Sequence[str]) -> dict[str, Ints]:
         found: dict[str, Ints] = {}
         for name in names:
             field = self._fields[name]
+            if not field.width:
+                found[name] = np.full(len(rows), field.least, np.int64)
+                continue
             wide = np.zeros((len(rows), 8), np.uint8)
             wide[:, : field.width] = rows[:, field.offset : field.offset + field.width]
             found[name] = wide.view("<i8").reshape(-1) + np.int64(field.least)
@@ -181,7 +165,7 @@ class LookupFile:
             np.frombuffer(self._span(run[0], run[-1]), np.uint8).reshape(-1, width)[
                 np.asarray(run) - min(run[0], run[-1])
             ]
-            for run in _clusters(places)
+            for run in _clusters(places, min(_GAP_ROWS, _GAP_BYTES // max(1, width)))
         ]
         return np.concatenate(parts) if parts else np.empty((0, width), np.uint8)
 
@@ -199,57 +183,21 @@ class LookupFile:
 
     def ids(self, places: Sequence[int]) -> list[str]:
         """Return the ids of the rows at `places`, which may ascend or descend."""
-        if not self.header.has_uuids:
-            return self._texts("ids", "id_ends", places)
-        found: list[str] = []
-        for run in _clusters(places):
-            first, last = min(run[0], run[-1]), max(run[0], run[-1])
-            digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
-            if len(run) > _FEW and _NO_UUID not in digits:
-                found += _uuids_of(digits, np.asarray(run) - first)
-                continue
-            for place in run:
-                text = digits[32 * (place - first) : 32 * (place - first) + 32]
-                if text == _NO_UUID and self._has_no_id(place):
-                    found.append("")
-                else:
-                    found.append(_uuid_of(text))
-        return found
+        return self.texts(places, ("id",))["id"]
 
-    def _has_no_id(self, place: int) -> bool:
-        flags = self.number("flags", place)
-        return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
+    @abstractmethod
+    def texts(self, places: Sequence[int], names: Sequence[str]) -> dict[str, list[str]]:
+        """Return the named text columns for the rows at `places`, which may ascend or descend."""
 
-    def texts(self, column: Column, places: Sequence[int]) -> list[str]:
-        """Return the values of a text column for the rows at `places`. For the id column, use `ids` instead."""
-        if column.since > self.header.manifest.version:
-            return [""] * len(places)
-        if column.name == "caller":
-            return self._callers(places)
-        return self._texts(column.plural, f"{column.name}_ends", places)
+    @abstractmethod
+    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
+        """Return, for each row at `places` (ascending or descending), whether its reference is empty."""
 
-    def _callers(self, places: Sequence[int]) -> list[str]:
-        numbers: list[int] = [0] * len(places)
-        if width := self.header.sections["caller_numbers"].size // len(self):
-            numbers = []
-            for run in _clusters(places):
-                first, last = min(run[0], run[-1]), max(run[0], run[-1])
-                cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
-                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
+    def _callers_numbered(self, numbers: Sequence[int]) -> list[str]:
         names = self._caller_names
         if unread := sorted(set(numbers) - names.keys()):
             names.update(zip(unread, self._texts("callers", "caller_ends", unread), strict=True))
         return [names[number] for number in numbers]
-
-    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
-        """Return, for each row at `places` (ascending or descending), whether its reference is empty."""
-        if not len(places) or not self.header.sections["reference_ends"].size:
-            return np.full(len(places), True)
-        first, last = min(places[0], places[-1]), max(places[0], places[-1])
-        ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
-        start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
-        found: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
-        return found
 
     def failed_id(self, place: int) -> str:
         """Return the id at position `place` in the segment's table of refused transfers."""
@@ -285,8 +233,142 @@ class LookupFile:
 
     # ---- Rows by account
 
+    @abstractmethod
     def moved(self) -> Numbers:
         """Return the numbers of the accounts that have rows in this segment."""
+
+    @abstractmethod
+    def entries(self, account: int) -> range:
+        """Return the range of the account's entries in the index from accounts to rows, which may be empty."""
+
+    @abstractmethod
+    def entry_places(self, entries: range) -> list[int]:
+        """Return the row position for each of these `entries` of the index from accounts to rows, in the same order."""
+
+    def entries_between(self, entries: range, first: int, last: int) -> range:
+        """Narrow an account's range of entries to those whose rows are at the positions [first, last)."""
+
+        def place_at(entry: int) -> int:
+            return self.entry_places(range(entry, entry + 1))[0]
+
+        start = bisect_left(entries, first, key=place_at) if first > 0 else 0
+        end = bisect_left(entries, last, key=place_at) if last < len(self) else len(entries)
+        return entries[start:end]
+
+    def _read_heads(self, section: str) -> Sequence[int]:
+        return array("I", np.frombuffer(self._read(section, 0, self.header.sections[section].size), "<u4").tolist())
+
+    def close(self) -> None:
+        if "compiled" in vars(self):
+            self.compiled.descriptor = -1
+        self._pages.close()
+
+    def _read(self, section: str, offset: int, size: int) -> bytes:
+        found = self.header.sections[section]
+        assert offset + size <= found.size, (section, offset, size, found)
+        return self._pages.read(size, self._start + found.start + offset) if size else b""
+
+
+class ColumnarLookup(LookupFile):
+    """Reads a lookup file in the layout of releases before 0.5.0, in which each text column has its own sections."""
+
+    def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
+        super().__init__(pages, header, start)
+        # `_varying` has (name, section, file offset of the end offsets) for each text column that is not all empty.
+        self._varying = [
+            (name, plural, start + header.sections[ends].start)
+            for name, plural, ends in _TEXTS
+            if ends in header.sections and header.sections[ends].size
+        ]
+
+    def row(self, place: int) -> dict[str, Any]:
+        # The row's pages are usually all fetched in one batch of disk reads.
+        header, start = self.header, self._start
+        sections, width = header.sections, header.row_bytes
+        spans = [(width, start + sections["rows"].start + place * width)]
+        if header.has_uuids:
+            spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
+        # For each string, read the previous row's end offset (its start) and its own. Row 0 starts at 0.
+        spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
+        has_callers = header.manifest.version >= CALLERS_VERSION
+        if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
+            spans.append((sections["callers"].size, start + sections["callers"].start))
+        spans += [(1, self._guess(name, place)) for name in header.marks]
+        pieces = iter(self._pages.pieces(spans))
+        row, cells = int.from_bytes(next(pieces), "little"), _NO_TEXTS.copy()
+        for name in TRANSFERS.numbers:
+            shift, mask, least = self._bits[name]
+            cells[name] = (row >> shift & mask) + least
+        if header.has_uuids:
+            digits = next(pieces).hex()
+            cells["id"] = "" if digits == _NO_UUID and self._has_no_id(place) else _uuid_of(digits)
+        spans = []
+        for _, plural, _ in self._varying:
+            first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
+            spans.append((last - first, start + sections[plural].start + first))
+        if is_named:
+            self._caller_names[0] = next(pieces).decode()
+        for at, text in enumerate(self._pages.pieces(spans)):
+            cells[self._varying[at][0]] = text.decode()
+        if has_callers:
+            cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
+        return cells
+
+    def _ids(self, places: Sequence[int]) -> list[str]:
+        if not self.header.has_uuids:
+            return self._texts("ids", "id_ends", places)
+        found: list[str] = []
+        for run in _clusters(places):
+            first, last = min(run[0], run[-1]), max(run[0], run[-1])
+            digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
+            if len(run) > _FEW and _NO_UUID not in digits:
+                found += _uuids_of(digits, np.asarray(run) - first)
+                continue
+            for place in run:
+                text = digits[32 * (place - first) : 32 * (place - first) + 32]
+                if text == _NO_UUID and self._has_no_id(place):
+                    found.append("")
+                else:
+                    found.append(_uuid_of(text))
+        return found
+
+    def _has_no_id(self, place: int) -> bool:
+        flags = self.number("flags", place)
+        return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
+
+    def texts(self, places: Sequence[int], names: Sequence[str]) -> dict[str, list[str]]:
+        return {name: self._column(name, places) for name in names}
+
+    def _column(self, name: str, places: Sequence[int]) -> list[str]:
+        column = _COLUMNS[name]
+        if column.since > self.header.manifest.version:
+            return [""] * len(places)
+        if name == "id":
+            return self._ids(places)
+        if name == "caller":
+            return self._callers(places)
+        return self._texts(column.plural, f"{name}_ends", places)
+
+    def _callers(self, places: Sequence[int]) -> list[str]:
+        numbers: list[int] = [0] * len(places)
+        if width := self.header.sections["caller_numbers"].size // len(self):
+            numbers = []
+            for run in _clusters(places):
+                first, last = min(run[0], run[-1]), max(run[0], run[-1])
+                cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
+                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
+        return self._callers_numbered(numbers)
+
+    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
+        if not len(places) or not self.header.sections["reference_ends"].size:
+            return np.full(len(places), True)
+        first, last = min(places[0], places[-1]), max(places[0], places[-1])
+        ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
+        start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
+        found: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
+        return found
+
+    def moved(self) -> Numbers:
         accounts, starts = (
             np.frombuffer(self._read(name, 0, self.header.sections[name].size), "<u4")
             for name in ("accounts", "entry_starts")
@@ -294,10 +376,8 @@ class LookupFile:
         return accounts.compress(starts[:-1] < starts[1:])
 
     def entries(self, account: int) -> range:
-        """Return the range of the account's entries in the index from accounts to rows, which may be empty."""
         if self._heads is None:
-            size = self.header.sections["account_heads"].size
-            self._heads = np.frombuffer(self._read("account_heads", 0, size), "<u4").tolist()
+            self._heads = self._read_heads("account_heads")
         block = bisect_right(self._heads, account) - 1
         if block < 0:
             return range(0)
@@ -310,18 +390,7 @@ class LookupFile:
         start, end = _TWO_ENDS.unpack(self._read("entry_starts", (first + place) * 4, 8))
         return range(start, end)
 
-    def entries_between(self, entries: range, first: int, last: int) -> range:
-        """Narrow an account's range of entries to those whose rows are at the positions [first, last)."""
-
-        def place_at(entry: int) -> int:
-            return self.entry_places(range(entry, entry + 1))[0]
-
-        start = bisect_left(entries, first, key=place_at) if first > 0 else 0
-        end = bisect_left(entries, last, key=place_at) if last < len(self) else len(entries)
-        return entries[start:end]
-
     def entry_places(self, entries: range) -> list[int]:
-        """Return the row position for each of these `entries` of the index from accounts to rows, in the same order."""
         first, last = min(entries[0], entries[-1]), max(entries[0], entries[-1]) + 1
         section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
         data = self._read(section, first * width, (last - first) * width)
@@ -329,15 +398,104 @@ class LookupFile:
             :: entries.step
         ]
 
-    def close(self) -> None:
-        if "compiled" in vars(self):
-            self.compiled.descriptor = -1
-        self._pages.close()
 
-    def _read(self, section: str, offset: int, size: int) -> bytes:
-        found = self.header.sections[section]
-        assert offset + size <= found.size, (section, offset, size, found)
-        return self._pages.read(size, self._start + found.start + offset) if size else b""
+class RowMajorLookup(LookupFile):
+    """Reads a lookup file whose rows include their texts (lookup_records.py).
+
+    It relies on the checksums of the pages. Those of the single rows are for compiled code, which reads no whole page.
+    """
+
+    def __init__(self, pages: PagedFile, header: LookupHeader, start: int) -> None:
+        super().__init__(pages, header, start)
+        assert header.records is not None
+        self._layout, self._block_entries = header.records, block_entries(header.records.entry_bytes)
+        # The text columns that are stored with each row, in the order of their bytes, without those that are all empty.
+        self._stored = [name for name, _, _ in _TEXTS if name in header.records.fields]
+
+    def row(self, place: int) -> dict[str, Any]:
+        data = self._span(place, place)
+        row = int.from_bytes(data[: self._layout.texts_offset], "little")
+        numbers = {name: (row >> shift & mask) + least for name, (shift, mask, least) in self._bits.items()}
+        cells, start = numbers | _NO_TEXTS, self._layout.texts_offset
+        if (size := sum(map(numbers.__getitem__, self._stored))) > self._layout.texts_bytes:
+            data, start = self._read(LONG_TEXTS, numbers[LONG_TEXTS], size), 0
+        for name in self._stored:
+            text, start = data[start : start + numbers[name]], start + numbers[name]
+            cells[name] = _uuid_of(text.hex()) if name == "id" and text and self.header.has_uuids else text.decode()
+        if "caller" in self._layout.fields:
+            cells["caller"] = self._callers_numbered((numbers["caller"],))[0]
+        return cells
+
+    def texts(self, places: Sequence[int], names: Sequence[str]) -> dict[str, list[str]]:
+        if len(places) <= _FEW_WHOLE:
+            rows = [self.row(place) for place in places]
+            return {name: [row[name] for row in rows] for name in names}
+        packed, found = self._rows(places), {name: [""] * len(places) for name in names}
+        numbers = {name: cells.tolist() for name, cells in self._columns_in(packed, [*self._layout.fields]).items()}
+        data, starts = self._with_long_texts(packed, numbers)
+        for name in self._stored:
+            ends = [*map(add, starts, numbers[name])]
+            if name == "id" and name in found and self.header.has_uuids:
+                found[name] = _uuids_between(data, starts, ends)
+            elif name in found:
+                found[name] = [data[start:end].decode() for start, end in zip(starts, ends, strict=True)]
+            starts = ends
+        if "caller" in found and "caller" in numbers:
+            found["caller"] = self._callers_numbered(numbers["caller"])
+        return found
+
+    def _with_long_texts(self, rows: NDArray[np.uint8], numbers: dict[str, list[int]]) -> tuple[bytes, list[int]]:
+        """Return the bytes of the rows followed by their long texts, and the offset of each row's first text."""
+        parts, end = [rows.tobytes()], rows.size
+        starts = [*range(self._layout.texts_offset, end, self.header.row_bytes)]
+        if LONG_TEXTS in numbers:
+            for at, size in enumerate(map(sum, zip(*map(numbers.__getitem__, self._stored), strict=True))):
+                if size > self._layout.texts_bytes:
+                    parts.append(self._read(LONG_TEXTS, numbers[LONG_TEXTS][at], size))
+                    starts[at], end = end, end + size
+        return b"".join(parts), starts
+
+    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
+        found: NDArray[np.bool_] = self.columns(places, ("reference",))["reference"] == 0
+        return found
+
+    def moved(self) -> Numbers:
+        data, width = self._read("directory", 0, self.header.sections["directory"].size), self._layout.entry_bytes
+        blocks = np.frombuffer(data, np.uint8).reshape(-1, BLOCK_BYTES)[:, : self._block_entries * width]
+        wide = np.zeros((self._layout.entries, 8), np.uint8)
+        wide[:, :width] = blocks.reshape(-1, width)[: len(wide)]
+        accounts = wide.view("<i8").reshape(-1) >> self._layout.place_bits
+        return accounts.compress(np.diff(accounts, prepend=-1) != 0)
+
+    def entries(self, account: int) -> range:
+        return range(self._count_before(account), self._count_before(account + 1))
+
+    def _count_before(self, account: int) -> int:
+        """Return how many entries of the directory belong to accounts with lower numbers."""
+        if self._heads is None:
+            self._heads = self._read_heads("heads")
+        if (block := bisect_left(self._heads, account) - 1) < 0:
+            return 0
+        first, width = block * self._block_entries, self._layout.entry_bytes
+        data = self._read("directory", block * BLOCK_BYTES, BLOCK_BYTES)
+        starts = range(0, width * min(self._block_entries, self._layout.entries - first), width)
+        least = account << self._layout.place_bits
+        return first + bisect_left(starts, least, key=lambda at: int.from_bytes(data[at : at + width], "little"))
+
+    def entry_places(self, entries: range) -> list[int]:
+        count, width, mask = self._block_entries, self._layout.entry_bytes, (1 << self._layout.place_bits) - 1
+        first, last = sorted((entries[0] // count, entries[-1] // count))
+        data = self._read("directory", first * BLOCK_BYTES, (last + 1 - first) * BLOCK_BYTES)
+        starts = ((entry // count - first) * BLOCK_BYTES + entry % count * width for entry in entries)
+        return [int.from_bytes(data[at : at + width], "little") & mask for at in starts]
+
+
+def _uuids_between(data: bytes, starts: list[int], ends: list[int]) -> list[str]:
+    """Return the UUIDs that are packed at these offsets of `data`, with "" for each empty range."""
+    packed = [data[start:end] for start, end in zip(starts, ends, strict=True)]
+    if all(packed):
+        return _uuids_of(b"".join(packed).hex(), np.arange(len(packed)))
+    return [_uuid_of(one.hex()) if one else "" for one in packed]
 
 
 def _uuid_of(digits: str) -> str:
@@ -351,13 +509,13 @@ def _uuids_of(digits: str, places: Ints) -> list[str]:
     return lines.tobytes().decode().split()
 
 
-def _clusters(places: Sequence[int]) -> Iterator[Sequence[int]]:
+def _clusters(places: Sequence[int], gap: int = _GAP_ROWS) -> Iterator[Sequence[int]]:
     """Split row positions into groups that are close enough together to be read at once."""
     if isinstance(places, range) and places and abs(places.step) == 1:
         yield places
         return
     start = 0
     for at in range(1, len(places) + 1):
-        if at == len(places) or abs(places[at] - places[at - 1]) > _GAP_ROWS:
+        if at == len(places) or abs(places[at] - places[at - 1]) > gap:
             yield places[start:at]
             start = at

@@ -16,8 +16,12 @@ from raftpay.history.files import try_open_derived
 from raftpay.ledger.slices import Answer, Slices, as_disk_job
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
 
-CACHE_BYTES: Final = 32 << 20
-# The share of the cache for file pages. The rest is for Bloom filters, which save more disk reads per byte.
+CACHE_BYTES: Final = 48 << 20
+# The directories of the newest lookup files get this much of the cache, or what it has beyond _OTHER_BYTES_MIN. They
+# come last, because they save only reads from the kernel's cache.
+_DIRECTORY_BYTES_MAX: Final = 16 << 20
+_OTHER_BYTES_MIN: Final = 32 << 20
+# The share of the remainder for file pages. The rest is for Bloom filters, which save more disk reads per byte.
 _SHARE_OF_PAGES: Final = 1 / 8
 
 Place = TypeVar("Place")
@@ -30,10 +34,12 @@ class _WouldWaitError(Exception):
 class ReadCache:
     """Caches pages of lookup and index files, and reads those files without ever blocking the event loop.
 
-    `cache_bytes` is the memory for pages and Bloom filters together.
+    `cache_bytes` is the memory for pages, Bloom filters and the directories that compiled code caches.
     """
 
     def __init__(self, cache_bytes: int = CACHE_BYTES) -> None:
+        self.directory_bytes_max = max(0, min(_DIRECTORY_BYTES_MAX, cache_bytes - _OTHER_BYTES_MIN))
+        cache_bytes -= self.directory_bytes_max
         self._pages_max = max(1, int(cache_bytes * _SHARE_OF_PAGES) // PAGE_BYTES)
         self.filter_bytes_max = max(0, cache_bytes - self._pages_max * PAGE_BYTES)
         self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()

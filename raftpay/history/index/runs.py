@@ -146,6 +146,8 @@ class IndexRun:
         self.has_bad_filter = False
         self._read_cache, self._open_file = read_cache, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
+        # While the file is open, this describes it to the compiled code in native/paging.pyx.
+        self.compiled: native.paging.Run | None = None
         # Identifies this index file in the page cache. Using `self` would keep this object alive after it is replaced.
         self._owner = object()
         self._shape = (*self.layout.filter,)
@@ -157,7 +159,7 @@ class IndexRun:
 
     def close(self) -> None:
         """Close the index file. The next read opens it again."""
-        opened, self._opened = self._opened, None
+        opened, self._opened, self.compiled = self._opened, None, None
         if opened is not None:
             opened[0].close()
 
@@ -167,6 +169,8 @@ class IndexRun:
             if file is None:
                 raise PageDamagedError(self.name, 0)
             self._opened = file, PagedFile(file, self._read_cache, start=self.head.encode())
+            if self._opened[1].descriptor is not None:
+                self.compiled = native.paging.Run(self._opened[1], self._shape, self.layout.levels)
         return self._opened
 
     def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":

@@ -61,6 +61,7 @@ ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
+_DIRECTIONS: Final = get_args(Direction)
 _ACCOUNTS, _TRANSFERS, _HISTORY, _HOLDS = "a", "t", "h", "p"
 
 
@@ -84,6 +85,19 @@ def read_cursor(cursor: str, kind: str, *, newest_first: bool) -> int | None:
 def write_cursor(kind: str, row: int | None, *, newest_first: bool) -> str:
     """Return the cursor that continues from `row`, or "" if `row` is None because there are no more pages."""
     return "" if row is None else f"{kind}{_order(newest_first=newest_first)}{row}"
+
+
+def check_account_query(query: AccountQuery) -> int | None:
+    """Raise ValueError for an invalid limit, direction or cursor. Return the cursor's row, or None if it is empty."""
+    check_limit(query.limit)
+    if query.direction not in _DIRECTIONS:
+        raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
+    return read_cursor(query.cursor, _HISTORY, newest_first=query.newest_first) if query.cursor else None
+
+
+def account_cursor(query: AccountQuery, row: int | None) -> str:
+    """Return the cursor with which a query about one account continues from `row`."""
+    return write_cursor(_HISTORY, row, newest_first=query.newest_first)
 
 
 def _order(*, newest_first: bool) -> str:
@@ -440,11 +454,7 @@ class Queries:
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
     ) -> Slices[tuple[AccountRows, str]]:
-        check_limit(query.limit)
-        if query.direction not in get_args(Direction):
-            raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
-        newest_first = query.newest_first
-        cursor = read_cursor(query.cursor, _HISTORY, newest_first=newest_first)
+        cursor, newest_first = check_account_query(query), query.newest_first
         account = self._tables.accounts.rows.get(query.account_id)
         if account is None:
             return AccountRows((), 0, None), ""
@@ -467,7 +477,7 @@ class Queries:
             ),
             looked_at_max=ACCOUNT_ROWS_PER_PAGE_MAX,
         )
-        return answer, write_cursor(_HISTORY, answer.next_row, newest_first=newest_first)
+        return answer, account_cursor(query, answer.next_row)
 
     def _row_after(self, account: int, time: int) -> Slices[int]:
         """Return 1 + the row number of the account's last transfer row at or before `time`."""

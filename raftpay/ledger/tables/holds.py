@@ -299,10 +299,15 @@ class RetainedHolds:
 
     def of_row(self, row: int) -> LedgerRow:
         """Return the hold with this row number, which must be among the retained holds."""
+        cells, place = self.place_of_row(row)
+        return cells.at(place, row)
+
+    def place_of_row(self, row: int) -> tuple[RowColumns, int]:
+        """Return the columns that have the retained hold with this row number, and its place in them."""
         part = self._parts[bisect_right(self.first_rows, row) - 1]
         place = bisect_left(part.rows, row)
         assert part.rows[place] == row
-        return part.ledger_row(place)
+        return part.cells, place
 
     def of_slot(self, slot: int) -> LedgerRow:
         """Return the hold with this slot number, which must be among the retained holds."""

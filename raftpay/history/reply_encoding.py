@@ -1,0 +1,98 @@
+"""Tells the compiled code in native/paging.pyx how records are encoded in replies.
+
+The templates are cut from what msgspec makes of sample records, so the two cannot disagree about a key or its place.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache
+from typing import Final, NamedTuple
+
+from msgspec import Raw, Struct, msgpack, structs
+
+from raftpay.ledger.days import date_of
+from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT
+from raftpay.ledger.records import AccountRecord, BalanceRecord, SentRecord
+from raftpay.ledger.row import COLUMNS, TEXT
+from raftpay.ledger.rules.permissions import is_in_prefix
+from raftpay.ledger.tables.holds import STATUS_NAMES
+from raftpay.ledger.types import AUDIT_ACCOUNT
+
+# `_CELLS` lists the values that compiled code can put into the record of a row, and to which it refers by index.
+# `_BALANCES` are the four balances of the queried account.
+_BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
+_CELLS: Final = [
+    *(column.name for column in COLUMNS),
+    *_BALANCES,
+    *("currency", "pending_status", "captured", "remaining", "refunded"),
+]
+# Maps the name of a field in a reply to its name in `_CELLS`, where the two differ.
+_RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
+
+
+class RecordForm(NamedTuple):
+    """A template for a record's msgpack. Between each two literals goes the value of one cell, given by its index."""
+
+    literals: list[bytes]
+    cells: list[int]
+
+
+class ReplyEncoding(Struct, frozen=True):
+    """Everything that compiled code needs to know about rows and records, apart from the order of the columns."""
+
+    # For each column of a row, whether it is a text.
+    are_texts: list[bool]
+    # The forms of a transfer in a page, of a payment that was looked up, and of a hold that was. Each comes four times:
+    # plain, with a value date, with a hold's total, and with both.
+    transfer_forms: list[RecordForm]
+    balance_form: RecordForm
+    account_form: RecordForm
+    # The names of a hold's statuses, and then the one that other transfers have.
+    status_names: list[str]
+    # These return the msgpack of a value date and of stored metadata.
+    encode_date: Callable[[int], bytes]
+    encode_metadata: Callable[[str], bytes]
+    is_in_prefix: Callable[[str, str], bool]
+    audit_account: str = AUDIT_ACCOUNT
+    files_account: str = FILES_ACCOUNT
+
+
+@cache
+def reply_encoding() -> ReplyEncoding:
+    plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
+    kinds = plain, structs.replace(plain, refunded=0), structs.replace(plain, captured=0, remaining=0, expires_at=0)
+    transfers = [
+        structs.replace(kind, hold_total=total, value_date=day)
+        for kind in kinds
+        for total in (0, 1)
+        for day in (None, date_of(1))
+    ]
+    account = AccountRecord("", "", 0, "", 0, 0, "open", 0, 0, 0, 0, 0)
+    return ReplyEncoding(
+        are_texts=[column.type == TEXT for column in COLUMNS],
+        transfer_forms=[_form_of(record, _CELLS) for record in transfers],
+        balance_form=_form_of(BalanceRecord(0, 0, 0, 0, 0), _CELLS),
+        account_form=_form_of(account, [_RENAMED.get(name, name) for name in account.__struct_fields__]),
+        status_names=[*STATUS_NAMES, ""],
+        encode_date=_encode_date,
+        encode_metadata=lambda text: msgpack.encode(decode_metadata(text)),
+        is_in_prefix=is_in_prefix,
+    )
+
+
+@lru_cache(maxsize=1024)
+def _encode_date(day: int) -> bytes:
+    return msgpack.encode(date_of(day))
+
+
+def _form_of(record: Struct, cells: Sequence[str]) -> RecordForm:
+    """Return the template for records like this one. A field that is not among `cells` keeps its value."""
+    rest, form = msgpack.encode(record), RecordForm([], [])
+    for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
+        if (cell := _RENAMED.get(name, name)) in cells:
+            before, key, rest = rest.partition(msgpack.encode(name))
+            form.literals.append(before + key)
+            form.cells.append(cells.index(cell))
+            rest = rest[len(value) :]
+    form.literals.append(rest)
+    return form

@@ -1,0 +1,378 @@
+"""Whole replies from compiled code: they have Python's bytes, cost a read for each row, and trust no file."""
+
+import os
+from collections import Counter
+from collections.abc import Generator
+from contextlib import closing
+from random import Random
+from uuid import UUID
+
+import pytest
+from msgspec import DecodeError, msgpack, structs
+
+from raftpay import native
+from raftpay.history.archive import Archive
+from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent, PagedFile
+from raftpay.history.missing import MissingSegments
+from raftpay.history.queries import SealedFiles
+from raftpay.history.quick_replies import CompiledReplies
+from raftpay.history.summaries import decode_outline
+from raftpay.ledger import (
+    TIME_MAX,
+    Account,
+    AccountFlag,
+    AccountQuery,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Transaction,
+    Transfer,
+    TransferFlag,
+)
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT
+from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import AUDIT_ACCOUNT, COMMAND_VERSION, AuditEvent, Operate, OperatorAction, UpdateAccount
+from raftpay.server.query_replies import LookupReply
+from raftpay.storage.disk import RealDisk
+from tests.history.histories import CALLERS, CODES, PAIRS, PLAIN, REFERENCES, run
+from tests.history.test_account_history import NAMES, garbled, transfer
+from tests.history.test_queries import EagerArchive
+
+pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
+QUIET = ("quiet", "late", FILES_ACCOUNT, "unused")
+ASKED = (*NAMES, *NAMES, *QUIET, AUDIT_ACCOUNT)
+
+
+class Node:
+    """A ledger that seals its segments, and `kept`, which has the same rows in memory and gives the right answers."""
+
+    def __init__(self, archive, sizes):
+        self.archive, self.ledger, self.kept = archive, Ledger(SealedFiles(archive), sizes=sizes), Ledger(sizes=sizes)
+        self.quick = CompiledReplies(self.ledger, archive)
+
+    def apply(self, request, step=10**8, version=COMMAND_VERSION):
+        for ledger in (self.ledger, self.kept):
+            ledger.apply(Command(max(ledger.time, 17 * 10**17) + step, [request]), version=version)
+
+    def seal(self, behind=0):
+        """Seals every segment, and lets the ledger drop all but the last `behind` of them."""
+        for segment in self.ledger.segments():
+            run(self.archive.seal(segment.rows()))
+        self.ledger.drop_before(self.archive.segments - behind)
+        for index in self.archive.indexes:
+            while index.has_work:
+                run(index.work())
+
+    def open_files(self):
+        for number in range(self.archive.segments):
+            self.archive.lookup(number)
+        for index in self.archive.indexes:
+            for one in index.runs:
+                one._open()
+
+
+def encoded(reply):
+    return msgpack.encode(run_slices(reply) if isinstance(reply, Generator) else reply)
+
+
+class Story:
+    """Applies requests of all kinds to a node, and compares its quick replies with the right ones."""
+
+    def __init__(self, node, seed):
+        self.node, self.dice, self.made, self.times = node, Random(seed), [], [0]
+        # Counts the compared replies, and the declined ones, by what they had.
+        self.seen = Counter()
+        node.apply(CreateAccounts([self._account(name) for name in (*NAMES, *QUIET) if name != "late"]))
+
+    def _account(self, name):
+        dice = self.dice
+        metadata = dice.choice((None, dict(dice.sample(PAIRS, 2))))
+        return Account(name, "EUR", dice.choice(CODES), reference=dice.choice(REFERENCES), metadata=metadata)
+
+    def go_on(self, count):
+        dice = self.dice
+        for _ in range(count):
+            number = len(self.made)
+            id_ = str(UUID(int=number**13)) if number // 100 % 2 else f"t{number}"
+            one = transfer(dice, id_, self.made[-dice.choice((10, 1000)) :])
+            request = None
+            match dice.randrange(60):
+                case 0:
+                    one = Transfer(id_, *dice.sample((dice.choice(QUIET[:3]), "a"), 2), 5)
+                case 1:
+                    request = CreateTransactions([Transaction(id_, [Transfer("", "a", NAMES[1], 3)])])
+                case 2:
+                    request = AuditEvent("eve", "hand_over n2")
+                case 3:
+                    request = UpdateAccount("a", dict(dice.sample(PAIRS, 1)))
+                case 4:
+                    request = CreateAccounts([self._account("late")])
+                case 5 | 6 if targets := [made.id for made in self.made if made.flags == REVERSAL]:
+                    one = Transfer(id_, "", "", 1, flags=REVERSAL, target_id=dice.choice(targets))
+            self.made.append(one)
+            self.node.apply(request or CreateTransfers([one], dice.choice(CALLERS)))
+            self.times.append(self.node.kept.time)
+
+    def _compare(self, kind, quick, right):
+        self.seen[kind, quick is not None] += 1
+        assert quick is None or encoded(quick) == encoded(right), kind
+        return quick is not None
+
+    def compare_lookups(self, count):
+        dice, node = self.dice, self.node
+        for id_ in dice.choices([one.id for one in self.made], k=count):
+            ids = dice.choice(([id_], [id_], [id_, "", "t", "ü", id_, f"{id_}:0", f"{id_} 1", id_[:-1] + "x"]))
+            prefix = dice.choice(("", "", "a", "c", "raftpay"))
+            # The general path remembers how much of an old payment's refunds was reversed.
+            if dice.random() < 0.5:
+                node.ledger.lookup_transfers(ids)
+            right = run_slices(LookupReply(node.kept, ids, prefix, 2**30).transfers())
+            record = right[0]
+            kind = "none" if record is None else record.pending_status or ("refunded" if record.refunded else "paid")
+            where = "memory" if id_ in node.ledger.tables.transfers.rows else "disk"
+            self._compare(f"{kind} in {where}", node.quick.transfers(ids, prefix), right)
+
+    def compare_balances(self, count):
+        dice, node = self.dice, self.node
+        for _ in range(count):
+            name, time = dice.choice(ASKED), dice.choice((*self.times, -(2**70), 2**70)) + dice.choice((-1, 0))
+            right = node.kept.balance_at(name, time)
+            quick = node.quick.balance_at(name, time)
+            assert self._compare("balance", quick, right) or right is None
+        names = [*ASKED, "nobody", "", "ü"] * dice.choice((1, 2))
+        assert self._compare("accounts", node.quick.accounts(names), node.kept.lookup_accounts(names))
+
+    def compare_pages(self, count):
+        dice, node = self.dice, self.node
+        for _ in range(count):
+            query = AccountQuery(
+                dice.choice([name for name in ASKED if node.kept.queries.has_account(name)]),
+                dice.choice((0, 0, 0, -(2**70), 2**70, TIME_MAX, *dice.choices(self.times, k=3))),
+                dice.choice((TIME_MAX, TIME_MAX, TIME_MAX, 2**70, -1, -(2**70), *dice.choices(self.times, k=3))),
+                dice.choice((None, None, None, None, None, -1, 2**64, *CODES)),
+                dice.choice(("", "", "debit", "credit")),
+                dice.choice((3, 20, 100)),
+                newest_first := dice.random() < 0.5,
+                dice.choice(("", "", "", f"h{'on'[newest_first]}{dice.choice((0, '9' * 19))}")),
+            )
+            with_balances = dice.random() < 0.3
+            for _ in range(4):
+                right = (node.kept.account_balances if with_balances else node.kept.account_transfers)(query)
+                assert self._compare("page", node.quick.account_page(query, with_balances=with_balances), right), query
+                self.seen.update(("total", True) for one in right.items if getattr(one, "hold_total", 0))
+                if not (query := structs.replace(query, cursor=right.cursor)).cursor:
+                    break
+
+
+@pytest.fixture
+def node(tmp_path):
+    with closing(EagerArchive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+        yield Node(archive, WindowSizes(10, 40, 2**32 - 100))
+
+
+@pytest.fixture
+def story(node):
+    story = Story(node, 1)
+    story.go_on(200)
+    node.seal()
+    story.go_on(5)
+    node.open_files()
+    return story
+
+
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.medium), pytest.param(1, marks=pytest.mark.long)])
+def test_replies_have_the_bytes_that_python_makes(node, seed):
+    story = Story(node, seed)
+    for turn in range(8):
+        story.go_on(story.dice.choice((30, 110)))
+        node.archive.writes_row_major = turn % 3 != 1
+        if turn:
+            node.seal(behind=turn % 4 == 3)
+        story.go_on(story.dice.choice((0, 1, 20)))
+        node.open_files()
+
+        story.compare_lookups(100)
+        story.compare_balances(40)
+        story.compare_pages(25)
+
+    holds = ("pending", "posted", "voided", "expired")
+    kinds = [f"{kind} in {where}" for kind in ("none", "paid", "refunded", *holds) for where in ("memory", "disk")]
+    assert {kind for kind in (*kinds, "total") if not story.seen[kind, True]} <= {"pending in disk"}
+
+
+def test_accounts_have_their_present_status_and_limit(node):
+    flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    node.apply(CreateAccounts([Account(name, "X.1", flags=flags) for name in ("open", "frozen", "closed")], "shop"))
+    node.apply(Operate(OperatorAction.FREEZE, "frozen"))
+    node.apply(Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "open", 2**40))
+    node.apply(CreateTransfers([Transfer("t", "open", "closed", 0, flags=PENDING | TransferFlag.CLOSING_CREDIT)]))
+
+    right = node.kept.lookup_accounts(["open", "frozen", "closed"])
+
+    assert [(one.status, one.overdraft_limit) for one in right] == [("open", 2**40), ("frozen", 0), ("closed", 0)]
+    assert encoded(node.quick.accounts(["open", "frozen", "closed"])) == encoded(right)
+
+
+def test_a_past_balance_is_found_among_imports_that_precede_an_expiry(node):
+    """Only command version 1 allowed those."""
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    node.apply(CreateTransfers([Transfer("hold", "a", "b", 7, flags=PENDING, timeout_s=1)]))
+    start = node.kept.time
+    node.apply(CreateTransfers([]), 5 * 10**9)
+    imports = [Transfer(f"i{at}", "a", "b", at, flags=TransferFlag.IMPORTED, timestamp=start + at) for at in (5, 9)]
+    node.apply(CreateTransfers(imports), version=1)
+
+    assert node.ledger.tables.transfers.is_out_of_order
+    for time in (start, start + 5, start + 8, start + 9, TIME_MAX):
+        assert encoded(node.quick.balance_at("a", time)) == encoded(node.kept.balance_at("a", time))
+
+
+def test_a_changed_hold_is_left_to_python(node):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    for flags in (POST | KEEP_REST, ADJUST, VOID):
+        hold = Transfer(f"h{flags}", "a", "b", 7, flags=PENDING)
+        end = Transfer(f"e{flags}", "", "", None if flags == VOID else 2, flags=flags, target_id=hold.id)
+        node.apply(CreateTransfers([hold, end]))
+
+        assert (node.quick.transfers([hold.id], "") is None) == (flags != VOID)
+
+
+def old_replies(story):
+    """A page, a balance, a payment and an unknown id that all need the first segment or the index."""
+    quick, paid = story.node.quick, next(one.id for one in story.made if one.flags & POST)
+    return [
+        quick.account_page(AccountQuery("a", limit=3), with_balances=False),
+        quick.balance_at("a", story.times[15]),
+        quick.transfers([paid], ""),
+        quick.transfers(["t1x"], ""),
+    ]
+
+
+def test_it_declines_while_another_thread_reads(story):
+    with story.node.archive.read_cache.lock:
+        assert old_replies(story) == [None] * 4
+        assert story.node.quick.accounts(["a"]) is not None
+
+    assert None not in old_replies(story)
+
+
+def test_it_opens_no_file(story):
+    story.node.archive.close()
+
+    assert old_replies(story) == [None] * 4
+    assert not story.node.archive.opened
+
+
+def test_a_missing_segment_does_not_count_as_empty(story):
+    archive = story.node.archive
+    archive.sealed.missing = MissingSegments({0: decode_outline(archive.summaries.outlines[0])})
+    archive._forget(0)
+
+    assert old_replies(story) == [None] * 4
+
+
+def test_a_long_reply_is_left_to_the_path_that_works_in_slices(node):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    metadata = {f"k{number}": "v" * 255 for number in range(16)}
+    node.apply(CreateTransfers([Transfer(f"t{number}", "a", "b", 1, metadata=metadata) for number in range(100)]))
+
+    assert node.quick.account_page(AccountQuery("a", limit=20), with_balances=False) is not None
+    assert node.quick.account_page(AccountQuery("a", limit=100), with_balances=False) is None
+
+
+@pytest.mark.parametrize("section", ["rows", "directory", "heads", "long_texts"])
+def test_a_flipped_bit_is_left_to_the_path_that_repairs_it(story, section, tmp_path):
+    node, query = story.node, AccountQuery("a")
+    lookup, path = node.archive.lookup(0), tmp_path / node.archive.derived[0]
+    whole, offset = path.read_bytes(), (lookup._start + lookup.header.sections[section].start) // CONTENT_BYTES
+    first = node.kept.tables.histories.rows[0][0] - node.archive.sealed.firsts[0]
+    at = offset * PAGE_BYTES + first * lookup.header.row_bytes * (section == "rows")
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([whole[at] ^ 1]), at)
+
+    assert node.quick.account_page(query, with_balances=False) is None
+    page = node.ledger.queries.account_reply(query, with_balances=False)
+    assert encoded(page) == encoded(node.kept.account_transfers(query))
+    assert path.read_bytes() == whole
+
+
+def garble_run(dice, run, path, whole):
+    """Changes some bytes of an index file's B-tree, and gives the pages right checksums."""
+    path.write_bytes(whole)
+    data = bytearray(PagedFile(run._open()[0]).pages(0, len(whole) // PAGE_BYTES))
+    for first, count in run.layout.levels:
+        for start, width in dice.choices(((0, 8), (8 * 341, 4)), k=dice.choice((1, 10))):
+            data[first * CONTENT_BYTES + start + dice.randrange(width * min(count, 341))] = dice.choice((0, 1, 255))
+    path.write_bytes(b"".join(PagedContent(bytes(data))))
+    run.close()
+    run._open()
+
+
+@pytest.mark.long
+def test_no_file_makes_it_read_out_of_bounds(story, tmp_path):
+    """`make sanitize` sees those reads that do not crash."""
+    dice, archive, quick, outcomes = story.dice, story.node.archive, story.node.quick, Counter()
+    runs = {one: (tmp_path / one.name).read_bytes() for index in archive.indexes for one in index.runs}
+    for _ in range(600):
+        number, one = dice.randrange(archive.segments), dice.choice([*runs])
+        garble_run(dice, one, tmp_path / one.name, runs[one])
+        with closing(archive.disk.open(next(archive.derived_of(number)))) as file:
+            intact, archive.opened[number] = archive.opened[number], garbled(dice, file, tmp_path)
+        try:
+            query = AccountQuery(dice.choice(NAMES), newest_first=dice.random() < 0.5, limit=256)
+            outcomes[quick.account_page(query, with_balances=False) is None] += 1
+            outcomes[quick.balance_at("a", dice.choice(story.times[2:])) is None] += 1
+            outcomes.update(quick.transfers([made.id], "") is None for made in dice.sample(story.made, 5))
+        except (UnicodeDecodeError, DecodeError):
+            outcomes["undecodable"] += 1
+        archive._forget(number)
+        archive.opened[number] = intact
+        (tmp_path / one.name).write_bytes(runs[one])
+        one.close()
+        one._open()
+
+    assert min(outcomes[True], outcomes[False]) > 300
+
+
+@pytest.mark.long
+def test_a_row_costs_one_read_at_any_age(tmp_path):
+    """A query also reads a block of each segment's directory, unless that is cached, and a leaf of an index."""
+    dice, names, ids, times = Random(1), [f"a{number}" for number in range(200)], [], []
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+        archive.open_max = 200
+        node = Node(archive, WindowSizes(250, 250))
+        node.apply(CreateAccounts([Account(name, "EUR") for name in names]))
+        for segments in (12, 40, 160):
+            while archive.segments < segments:
+                ids += (made := [f"order-{len(ids) + number:07d}" for number in range(250)])
+                details = {"reference": "rent", "metadata": {"shop": "17"}}
+                node.apply(
+                    CreateTransfers([Transfer(id_, *dice.sample(names, 2), 1, **details) for id_ in made], "shop")
+                )
+                times.append(node.kept.time)
+                node.seal()
+            node.apply(CreateTransfers([]))
+            node.open_files()
+            for age in (9, segments // 2, segments - 2):
+                check_reads(node, dice.choice(names), ids[250 * age], times[age])
+
+
+def check_reads(node, name, id_, time):
+    def reads_of(ask):
+        # The first call reads what a node keeps in memory. The others push its rows and leaves out of the cache.
+        assert ask() is not None
+        for other in range(0, 200, 10):
+            node.quick.account_page(AccountQuery(f"a{other}", limit=60), with_balances=True)
+        before = node.quick.reads
+        ask()
+        return node.quick.reads - before
+
+    for query, searches in ((AccountQuery(name, newest_first=True), 0), (AccountQuery(name, time_from=time // 2), 1)):
+        query = structs.replace(query, limit=20)
+        assert 15 <= reads_of(lambda query=query: node.quick.account_page(query, with_balances=False)) <= 22 + searches
+    assert 1 <= reads_of(lambda: node.quick.balance_at(name, time)) <= 2
+    assert 1 <= reads_of(lambda: node.quick.transfers([id_], "")) <= 2 + len(node.archive.index.runs)
