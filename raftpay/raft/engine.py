@@ -368,16 +368,12 @@ class Engine:
     # ---- reads (Raft thesis 6.4) ------------------------------------------------------------------------------------
 
     def request_read(self, done: ReadDone) -> None:
-        """Call `done` once this node's state is new enough for a linearizable read.
-
-        A leader confirms its leadership with a new round of heartbeats, and a follower asks the leader. If neither is
-        possible, `done` gets NotLeaderError, and the read may be retried on any node.
-        """
+        """Call `done` once this node may serve a read, or with NotLeaderError if no leader can be asked."""
         leader = self.leader
         if self.may_answer:
             self._confirm_read(partial(self._on_read_confirmed, done))
         elif self.role == FOLLOWER and leader is not None and leader in self.state.reached:
-            self._send(leader, ReadIndex(self.reads.ask(done)))
+            self._send(leader, ReadIndex(self.reads.ask(done), self.term, self.applied_index))
         else:
             done(NotLeaderError(leader))
 
@@ -388,18 +384,22 @@ class Engine:
             done(NotLeaderError(self.leader))
 
     def _confirm_read(self, confirmed: Callable[[int], None]) -> None:
-        # Reads skip committed entries that still wait for the synchronous backup, because no node has applied those.
-        read_index = self.applied_index if self.gate.is_holding else self.commit_index
-        self.reads.confirm(self.replication.begin_round(), read_index, confirmed)
+        self.reads.confirm(self.replication.begin_round(), self.gate.read_index, confirmed)
         self._send_heartbeats(self.replication.connected())
 
     def _on_read_index(self, peer: str, message: ReadIndex) -> None:
-        if self.may_answer:
-            self._confirm_read(
-                lambda index: self._send(peer, ReadIndexReply(message.number, index, self._host.is_fenced()))
-            )
-        else:
-            self._send(peer, ReadIndexReply(message.number, 0))
+        reply = partial(self._send_read_index, peer, message.number)
+        if not self.may_answer:
+            reply(0)
+        elif message.term != self.term or not self.membership.is_majority((peer,)):
+            self._confirm_read(reply)
+        else:  # The request has confirmed this leader (read_index.py).
+            if message.applied_index < self.gate.read_index:
+                self._send_heartbeats((peer,))  # This tells the follower what it may apply.
+            reply(self.gate.read_index)
+
+    def _send_read_index(self, peer: str, number: int, index: int) -> None:
+        self._send(peer, ReadIndexReply(number, index, self._host.is_fenced()))
 
     def _advance_reads(self) -> None:
         if self.reads.is_waiting:

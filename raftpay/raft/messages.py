@@ -230,6 +230,9 @@ class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
     """A follower asks its leader which index it must apply before it may serve a read (Raft thesis 6.4)."""
 
     number: Count
+    # The follower's term and what it has applied. Releases before 0.5.0 send neither, and no leader has term 0.
+    term: Count = 0
+    applied_index: Count = 0
 
 
 class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):

@@ -411,26 +411,21 @@ class RaftNode:
         """Switch the cluster to this release's command version, and wait for the commit. Raises like `add_member`."""
         await self._proposed(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
-    async def read_barrier(self) -> None:
-        """Wait until this node's state includes everything that any node had reported before this call.
+    def read_barrier(self) -> asyncio.Future[object]:
+        """Return a future that is done once this node has everything that any node had reported before this call.
 
         A leader has a majority confirm its leadership. A follower gets the confirmed commit index from its leader, and
-        applies up to it (Raft thesis 6.4). No clock is trusted. Raises NotLeaderError if no leader could be asked.
+        applies up to it (Raft thesis 6.4). No clock is trusted. It gets NotLeaderError if no leader could be asked.
         """
-        # Do not keep the future in a variable: it would form a reference cycle with the traceback of its error. While
-        # there is no leader, thousands of such cycles would pile up until the next garbage collection.
-        await self._request_read()
-
-    def _request_read(self) -> asyncio.Future[object]:
-        if self.failure.done():
-            raise NotLeaderError(None)
         future: asyncio.Future[object] = self._loop.create_future()
         done = _settling(future)
         try:
-            self._engine.request_read(lambda error: done(None, error))
-        except Exception as error:
+            if not self.failure.done():
+                self._engine.request_read(lambda error: done(None, error))
+                return future
+        except Exception as error:  # noqa: BLE001  the node stops with this error
             self._driver.fail(error)
-            raise NotLeaderError(None) from error
+        done(None, NotLeaderError(None))
         return future
 
     async def transfer_leadership(self, timeout_s: float) -> bool:

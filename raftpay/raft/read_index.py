@@ -2,6 +2,9 @@
 
 A leader notes its commit index, and confirms with a new round of heartbeats that a majority still follows it. A
 follower asks the leader for that index. Either node answers the read once it has applied that far.
+
+A follower's request names its term. If that is the leader's, and the two are a majority, no heartbeats are needed. Both
+were in that term after the read had arrived, so no later leader can have been elected before it.
 """
 
 from collections.abc import Callable

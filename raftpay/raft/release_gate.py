@@ -62,6 +62,11 @@ class ReleaseGate:
         return is_due and self._host.needs_release() and state.applied_index >= self._open_index
 
     @property
+    def read_index(self) -> int:
+        """Return the index that a read must see. It skips entries that are held, because no node has applied those."""
+        return self._state.applied_index if self.is_holding else self._state.commit_index
+
+    @property
     def held_s(self) -> float:
         """Return how long the next entry has waited for the synchronous backup, or 0 if it is not waiting."""
         is_held = self._held_index == self._state.applied_index + 1 and self.is_holding

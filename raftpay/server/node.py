@@ -276,7 +276,7 @@ class Node:
     async def close(self) -> None:
         """Close at once. Writes in flight end with an unknown outcome; acknowledged ones are safe in the journal."""
         self.service.change_waiters.close()
-        await self.service.reads.close()
+        self.service.reads.close()
         self.service.group_commit.abandon()
         await self.rpc_server.stop()
         tasks = self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.rejoining, self.sampler

@@ -39,14 +39,12 @@ from raftpay.server.account_scope import is_visible_to
 
 RESTART_ADVICE = "Start again at the first page, and compare it with what you have"
 _LINEAGE_END = "."
+_PAGED: Final = HistoryRequest, AccountsRequest, HoldsRequest, TransfersRequest, ValueDatesRequest
 
 
 def strip_lineage(request: Request, lineage: int) -> Request:
     """Remove the prefix that `with_lineage` added to the request's cursor. Raises CursorLost if data was lost since."""
-    if (
-        not isinstance(request, HistoryRequest | AccountsRequest | HoldsRequest | TransfersRequest | ValueDatesRequest)
-        or not request.query.cursor
-    ):
+    if not isinstance(request, _PAGED) or not request.query.cursor:
         return request
     found, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
     if found != _lineage_text(lineage):

@@ -45,6 +45,10 @@ HEAVY_MAX: Final = 4
 # The queries of a connection wait this long in all for missing history. Its other queries, and the payments of a
 # limited caller, wait behind them.
 HISTORY_WAIT_S: Final = 0.25
+# All waiting reads together can be as large as _LONGEST_MAX messages of the maximum size. A read of up to
+# _SHORT_BYTES_MAX is exempt from that limit.
+_LONGEST_MAX: Final = 4
+_SHORT_BYTES_MAX: Final = 1024
 _DONE: Final = object()
 
 
@@ -71,6 +75,7 @@ class QueryScheduler:
         self.counts, self.sizes = FairShare(), FairShare()
         # How often queries were interrupted to give the event loop back. The ledger can change at each interruption.
         self.interruption_count = 0
+        self.slice_count = 0
 
     @property
     def count(self) -> int:
@@ -79,15 +84,22 @@ class QueryScheduler:
     def update_counts(self, call: Call, step: int) -> None:
         """Add the call to its caller's totals of unanswered queries (`step` 1), or remove it (`step` -1)."""
         self.counts.add(call.caller.name, step)
-        self.sizes.add(call.caller.name, step * call.size_bytes)
+        if call.size_bytes > _SHORT_BYTES_MAX:
+            self.sizes.add(call.caller.name, step * call.size_bytes)
 
     def add(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
         """Queue a query. `steps` computes its answer, and is advanced whenever the call's connection has its turn."""
-        queue = self._queues.setdefault(call.connection, deque())
-        queue.append((call, steps, is_heavy))
         self.update_counts(call, 1)
-        if len(queue) == 1:
-            self._start(queue[0])
+        self.add_counted([(call, steps, is_heavy)])
+
+    def add_counted(self, queries: list[PendingQuery]) -> None:
+        """Queue queries that `update_counts` has already counted."""
+        for query in queries:
+            if (queue := self._queues.get(query[0].connection)) is not None:
+                queue.append(query)
+            else:
+                self._queues[query[0].connection] = deque((query,))
+                self._start(query)
 
     def _start(self, query: PendingQuery) -> None:
         call, _, is_heavy = query
@@ -114,12 +126,17 @@ class QueryScheduler:
 
     def _answer_some(self) -> None:
         end = self._loop.time() + SLICE_S
+        self.slice_count += 1
         while self._ready:
             connections = self._ready.pop(name := next(iter(self._ready)))
             queue = self._queues[connection := connections.popleft()]
             if connections:
                 self._ready[name] = connections
-            step = self._run_step(*queue[0][:2])
+            step = self._run_step(queue[0])
+            # While nobody else waits for a turn, go straight on from one light query of the connection to its next.
+            while step is _DONE and not self._ready and _are_light(queue, name) and self._loop.time() < end:
+                self.update_counts(queue.popleft()[0], -1)
+                step = self._run_step(queue[0])
             if step is _DONE:
                 self._finish(queue)
             elif isinstance(step, HistoryWait):
@@ -166,8 +183,9 @@ class QueryScheduler:
     def _run_long(self, work: LongWork) -> None:
         """Run the queries that wait for this kind of work, for one slice of time or until one needs the disk."""
         end = self._loop.time() + SLICE_S
+        self.slice_count += 1
         while queue := self._long.get(work):
-            step = self._run_step(*queue[0][:2])
+            step = self._run_step(queue[0])
             if isinstance(step, HistoryWait):
                 step.until_s = self._loop.time() + HISTORY_WAIT_S
             if isinstance(step, DiskJob):
@@ -183,12 +201,12 @@ class QueryScheduler:
                 self._loop.call_soon(self._run_long, work)
                 return
 
-    def _run_step(self, call: Call, steps: Iterator[DiskJob | None]) -> object:
+    def _run_step(self, query: PendingQuery) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
         try:
-            return next(steps, _DONE)
+            return next(query[1], _DONE)
         except Exception as error:  # noqa: BLE001  an error must fail only this query
-            self._fail_query(call, error)
+            self._fail_query(query[0], error)
             return _DONE
 
     def _fail_query(self, call: Call, error: Exception) -> None:
@@ -204,10 +222,9 @@ class QueryScheduler:
             call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {error}")
 
 
-# All waiting reads together can be as large as _LONGEST_MAX messages of the maximum size. A read of up to
-# _SHORT_BYTES_MAX is exempt from that limit.
-_LONGEST_MAX: Final = 4
-_SHORT_BYTES_MAX: Final = 1024
+def _are_light(queue: deque[PendingQuery], name: str) -> bool:
+    """Return whether the first two queries of a connection are light, and the second is still of the caller `name`."""
+    return len(queue) > 1 and not queue[0][2] and not queue[1][2] and queue[1][0].caller.name == name
 
 
 class LinearizableReads:
@@ -226,8 +243,10 @@ class LinearizableReads:
         self._timeout_s = limits.request_timeout_s
         # These reads arrived after the current barrier began, so they wait for the next one.
         self._waiting: list[PendingQuery] = []
-        # `_round` is the read barrier in progress, and `_served` has the reads that wait for it.
-        self._round: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        # `_round` is the read barrier in progress, or the callback that is about to begin one. `_served` has the reads
+        # that wait for that barrier.
+        self._round: asyncio.Future[object] | asyncio.Handle | None = None
         self._served: list[PendingQuery] = []
         self._now_s = clock.now_s
         # When the current read barrier began, and when the last successful one began. This node has applied every write
@@ -237,6 +256,11 @@ class LinearizableReads:
         self._scheduler = QueryScheduler(refusals.name, run_job)
         # The number of read barriers so far. Each confirms the leader once for all waiting reads.
         self.round_count = 0
+
+    @property
+    def slice_count(self) -> int:
+        """The number of slices of time so far in which queries have run. Nothing else happens during one."""
+        return self._scheduler.slice_count
 
     def submit(
         self,
@@ -256,7 +280,7 @@ class LinearizableReads:
             self._scheduler.update_counts(call, 1)
             if self._round is None:
                 self._start_round()
-                if ahead is not None and not self._scheduler.count:
+                if ahead is not None and self._scheduler.count == 1:
                     self._scheduler.add(call, ahead)
 
     def submit_local(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
@@ -286,48 +310,51 @@ class LinearizableReads:
             call.refuse(OVERLOADED, f"reads of {sizes.total} bytes are waiting already; try again later")
         return call.is_open
 
-    async def close(self) -> None:
+    def close(self) -> None:
         if self._round is not None:
             self._round.cancel()
-            await asyncio.gather(self._round, return_exceptions=True)
-        for call, _, _ in self._waiting:
+        waiting, self._served, self._waiting, self._round = self._served + self._waiting, [], [], None
+        for call in self._given_up(waiting):
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        self._waiting.clear()
         self._scheduler.close()
 
     def _start_round(self) -> None:
-        self._served, self._waiting = self._waiting, []
-        for call, _, _ in self._served:
-            self._scheduler.update_counts(call, -1)
+        # Begin in the next iteration of the event loop, so that the reads that arrive together share one barrier.
+        self._round = self._loop.call_soon(self._begin_round)
+
+    def _begin_round(self) -> None:
+        self._served += self._waiting
+        self._waiting = []
         self.round_count += 1
         self._begun_s = self._now_s()
-        self._round = asyncio.create_task(self._confirm(), name="read barrier")
-        self._round.add_done_callback(self._confirmed)
+        self._round = barrier = asyncio.ensure_future(self._raft.read_barrier())
+        barrier.add_done_callback(partial(self._confirmed, self._loop.call_later(self._timeout_s, barrier.cancel)))
 
-    async def _confirm(self) -> None:
-        async with asyncio.timeout(self._timeout_s):
-            await self._raft.read_barrier()
-
-    def _confirmed(self, task: "asyncio.Task[None]") -> None:
+    def _confirmed(self, timer: asyncio.TimerHandle, barrier: "asyncio.Future[object]") -> None:
         """Run or refuse the reads of the finished read barrier, then start the next barrier if reads are waiting."""
+        timer.cancel()
+        error = TimeoutError() if barrier.cancelled() else barrier.exception()
+        if barrier is not self._round:
+            return  # The node is stopping.
         served, self._served, self._round = self._served, [], None
-        error = asyncio.CancelledError() if task.cancelled() else task.exception()
         match error:
             case None:
                 self._confirmed_s = self._begun_s
-                for call, steps, is_heavy in served:
-                    self._scheduler.add(call, steps, is_heavy=is_heavy)
+                self._scheduler.add_counted(served)
             case RaftError():
                 # Send the client to another node. A read changes nothing, so repeating it is always safe.
-                for call, _, _ in served:
+                for call in self._given_up(served):
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():
-                for call, _, _ in served:
+                for call in self._given_up(served):
                     call.refuse(UNAVAILABLE, f"no majority confirmed the leader within {self._timeout_s} s; try again")
-            case asyncio.CancelledError():
-                self._waiting = served + self._waiting
-                return
             case _:
                 raise error
-        if self._waiting:
-            self._start_round()
+        if self._waiting and self._round is None:
+            self._begin_round()
+
+    def _given_up(self, queries: list[PendingQuery]) -> list[Call]:
+        """Stop counting these queries as unanswered, and return their calls."""
+        for call, _, _ in queries:
+            self._scheduler.update_counts(call, -1)
+        return [call for call, _, _ in queries]

@@ -4,9 +4,11 @@ rpc_calls.py delivers the calls. Payments go to group commit, queries to reads.p
 admins to admin_operations.py.
 """
 
-from collections.abc import Callable, Generator, Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from functools import partial
 from time import gmtime, strftime
+from types import GeneratorType
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -67,6 +69,8 @@ from raftpay.server.write_replies import RecordReturningCall
 
 # The size limit for requests other than batches and lookups. Decoding a larger one could block the event loop.
 REQUEST_BYTES_MAX: Final = MIB
+# An empty lookup asks only whether there is a leader, or whether this node is ready.
+_PROBE: Final = LookupRequest([])
 
 
 class OperationHandler(NamedTuple):
@@ -100,6 +104,9 @@ class Service:
         self.tokens = TokenTracker(replica, self.group_commit.proposer.now_ns)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
+        # One check of the ledger's state serves all queries that arrive in an iteration of the event loop, and one
+        # serves all that run in a slice of time. These say whether the first has passed, and when the second did.
+        self._are_reads_admitted, self._checked_slice = False, -1
         self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, changes_page))
         self.epochs = EpochOperations(
             config, replica, self.epoch_changer, self.reads, self._refusals, protection=protection
@@ -197,12 +204,10 @@ class Service:
     # ---- queries ----------------------------------------------------------------------------------------------------
 
     def _submit_query(self, answer: QueryFunction, call: Call, request: Request, *, is_heavy: bool = True) -> None:
-        if self._refuse_if_stale(call, request):
+        read = request.read if isinstance(request, ReadRequest) else "local"
+        if read != "local" and self._refuse_if_stale(call, request):
             return
-        steps, read = (
-            self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access)),
-            _read_of(request),
-        )
+        steps = self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access), read)
         if read == "linearizable":
             ahead = (
                 self._ledger.queries.read_ahead_for(request.query) if isinstance(request, TransfersRequest) else None
@@ -215,28 +220,34 @@ class Service:
 
     def _refuse_if_stale(self, call: Call, request: Request, *, has_passed_barrier: bool = False) -> bool:
         """Refuse a query that needs current data if another cluster may have newer data. Return whether it did."""
-        if _read_of(request) == "local":
-            return False
-        if request == LookupRequest([]):
-            # An empty lookup asks only whether there is a leader, or whether this node is ready.
-            why: str | None = self._fetcher.probe_refusal()
-        else:
-            why = self.lifecycle.read_refusal(has_passed_barrier=has_passed_barrier)
-            why = why or ("" if has_passed_barrier else self._fetcher.read_refusal())
+        why: str | None = None
+        if request == _PROBE:
+            why = self._fetcher.probe_refusal()
+        elif has_passed_barrier:
+            if self._checked_slice != (slice_count := self.reads.slice_count):
+                why = self.lifecycle.read_refusal(has_passed_barrier=True)
+                self._checked_slice = -1 if why else slice_count
+        elif not self._are_reads_admitted:
+            why = self.lifecycle.read_refusal(has_passed_barrier=False) or self._fetcher.read_refusal()
+            if not why:
+                self._are_reads_admitted = True
+                asyncio.get_running_loop().call_soon(setattr, self, "_are_reads_admitted", False)
         if why:
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 
-    def _answer(self, call: Call, answer: QueryFunction, request: Request, admitted: Caller) -> Iterator[None]:
+    def _answer(
+        self, call: Call, answer: QueryFunction, request: Request, admitted: Caller, read: Read
+    ) -> Iterator[None]:
         # Repeat the check made on arrival, because another cluster may have taken over while the query waited.
-        if self._refuse_if_stale(call, request, has_passed_barrier=True):
+        if read != "local" and self._refuse_if_stale(call, request, has_passed_barrier=True):
             return
         caller = self.tokens.current(call.caller)
         if not caller.operations:
             call.refuse(BAD_TOKEN, self.tokens.lost_access(call.caller))
             return
         # Refuse if the caller's rights changed while the query waited, for example because this follower caught up.
-        if caller != admitted:
+        if caller is not admitted and caller != admitted:
             call.refuse(UNAVAILABLE, f"the rights of {caller.name} changed while the query waited; ask again")
             return
         if call.connection.is_full:
@@ -254,7 +265,7 @@ class Service:
         )
         try:
             reply = answer(self._ledger, context, strip_lineage(request, lineage))
-            if isinstance(reply, Generator):
+            if isinstance(reply, GeneratorType):
                 reply = yield from reply
         except CursorLost as error:
             self._refuse_cursor(call, error)
@@ -297,10 +308,6 @@ class Service:
             call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {request.index}; ask again")
         else:
             self._submit_query(_digest, call, request)
-
-
-def _read_of(request: Request) -> Read:
-    return request.read if isinstance(request, ReadRequest) else "local"
 
 
 def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:

@@ -8,7 +8,7 @@ from raftpay.lab.sim.disk import SimDelays
 from raftpay.raft import replication
 from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import SLICE_BYTES_MAX
-from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndexReply
+from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndex, ReadIndexReply
 from tests.raft.engine_group import Clock, Lab
 
 
@@ -17,7 +17,8 @@ def test_an_answer_to_a_query_of_an_earlier_life_confirms_no_read(lab: Lab) -> N
     lab.elect("n1")
     lab.settle()
     lab.members["n2"].engine.request_read(lambda error: None)
-    lab.deliver("n2", "n1")
+    # A release before 0.5.0 names no term, so its leader answers only after a round of heartbeats.
+    lab.members["n1"].engine.receive("n2", ReadIndex(lab.links["n2", "n1"].pop().number))
     lab.kill("n2")
     follower = lab.start("n2")
     lab.connect("n2", "n1")
@@ -43,6 +44,31 @@ def test_an_answer_to_a_query_of_an_earlier_life_confirms_no_read(lab: Lab) -> N
 
     lab.settle()
     assert seen == [[b"money"]]
+
+
+def test_a_follower_that_makes_a_majority_with_its_leader_needs_no_heartbeats_for_a_read(lab: Lab) -> None:
+    lab.elect("n1")
+    lab.run_s(1)
+    answers: list[Exception | None] = []
+
+    lab.members["n2"].engine.request_read(answers.append)
+    lab.deliver("n2", "n1")
+    lab.deliver("n1", "n2")
+
+    assert answers == [None]
+    assert not lab.links["n1", "n3"]
+
+
+@pytest.mark.parametrize(("asker", "term_step"), [("n2", 1), ("n2", -1), ("stranger", 0)])
+def test_a_read_from_another_term_or_from_no_voter_confirms_no_leader(lab: Lab, asker: str, term_step: int) -> None:
+    lab.elect("n1")
+    lab.settle()
+    leader = lab.members["n1"].engine
+
+    leader.receive(asker, ReadIndex(7, leader.term + term_step))
+
+    assert leader.reads.is_waiting
+    assert not any(isinstance(message, ReadIndexReply) for link in lab.links.values() for message in link)
 
 
 def test_a_query_that_a_leader_between_two_connections_could_not_answer_is_not_left_open(lab: Lab) -> None:

@@ -87,7 +87,7 @@ def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees
             monkeypatch.setattr(KeyIndex, "try_few", lambda *given: found.append(try_few(*given)) or found[-1])
 
             search = client.send("query_transfers", {"reference": "r"})
-            await until(lambda: [0] in found and not leader.service.reads._scheduler.count)
+            await until(lambda: [0] in found and leader.service.reads._scheduler.count == 1)
             found.clear()
             await results_of(client, Transfer("new", "alice", "bob", 1, reference="r"))
             may_go_on.set()

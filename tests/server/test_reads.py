@@ -198,6 +198,23 @@ def test_many_readers_share_few_rounds(run_cluster: RunCluster) -> None:
     run_scenario(scenario)
 
 
+def test_reads_that_arrive_together_share_one_round(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            client, before = await cluster.client(leader), leader.service.reads.round_count
+
+            with client.held_back():
+                numbers = [client.send("lookup_accounts", ["alice"]) for _ in range(5)]
+
+            for number in numbers:
+                assert await client.result(number) == [None]
+
+            assert leader.service.reads.round_count - before == 1
+
+    run_scenario(scenario)
+
+
 def test_a_follower_asks_its_leader_only_if_its_state_may_be_older_than_allowed(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster() as cluster:

@@ -90,9 +90,6 @@ def test_s13_the_answer_to_a_read_of_an_earlier_life_confirms_no_read_of_this_on
     lab.settle()
     lab.members["n2"].engine.request_read(lambda error: None)
     lab.deliver("n2", "n1")
-    lab.deliver("n1", "n3")
-    lab.deliver("n3", "n1")
-    lab.tick("n1")
     late = lab.links["n1", "n2"][-1]
     assert isinstance(late, ReadIndexReply)
     lab.kill("n2")

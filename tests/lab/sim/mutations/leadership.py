@@ -37,8 +37,8 @@ def join_round(
 ) -> None:
     if reads._has_room(call):
         (reads._waiting if reads._round is None else reads._served).append((call, steps, is_heavy))
+        reads._scheduler.update_counts(call, 1)
         if reads._round is None:
-            reads._scheduler.update_counts(call, 1)
             reads._start_round()
 
 

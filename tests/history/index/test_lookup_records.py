@@ -1,0 +1,59 @@
+"""Row-major lookup files: Python and compiled code write the same bytes, and they read like columnar ones."""
+
+from random import Random
+
+import numpy as np
+import pytest
+
+from raftpay import native
+from raftpay.history.chain import manifest_of
+from raftpay.history.columns import TRANSFERS, genesis, segment_of
+from raftpay.history.index import lookup_records
+from raftpay.history.index.lookup_format import encode_lookup
+from raftpay.history.index.lookup_reader import open_lookup
+from raftpay.history.index.read_cache import ReadCache
+from raftpay.storage.overlay import file_in_memory
+from tests.history.histories import HistoryMaker
+
+
+def lookup_bytes(seed, *, is_row_major):
+    maker = HistoryMaker(Random(seed), uuids=seed % 2, is_new=seed > 1)
+    segment = segment_of(maker.segment(300, failed=2, accounts=40))
+    return b"".join(encode_lookup(segment, manifest_of(segment, genesis("pay-1")), [], is_row_major=is_row_major))
+
+
+@pytest.mark.parametrize("kind", range(4))
+def test_both_layouts_give_the_same_rows_and_the_same_directory(kind):
+    old, new = (
+        open_lookup(file_in_memory("lookup", [lookup_bytes(kind, is_row_major=one)]), ReadCache())
+        for one in (False, True)
+    )
+
+    assert new.header.sections["long_texts"].size > 0 < new.header.records.texts_bytes
+    assert all(old.row(at).items() <= new.row(at).items() for at in range(len(old)))
+    for places in (range(len(old)), range(len(old))[::-1], [5], [299, 7], range(0, 300, 9), []):
+        assert new.texts(places, TRANSFERS.texts) == old.texts(places, TRANSFERS.texts)
+        assert new.lack_reference(places).tolist() == old.lack_reference(places).tolist()
+    assert new.moved().tolist() == old.moved().tolist()
+    for account in range(42):
+        entries = old.entries(account)
+        assert len(new.entries(account)) == len(entries)
+        assert not entries or new.entry_places(new.entries(account)[::-1]) == old.entry_places(entries[::-1])
+
+
+@pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
+@pytest.mark.parametrize("kind", [2, 3])
+def test_python_writes_the_bytes_that_compiled_code_writes(kind, monkeypatch):
+    compiled = lookup_bytes(kind, is_row_major=True)
+    monkeypatch.setattr(native.paging, "copy_texts", lookup_records.copy_texts)
+    monkeypatch.setattr(native.paging, "put_checksums", lookup_records.put_checksums)
+
+    assert lookup_bytes(kind, is_row_major=True) == compiled
+
+
+@pytest.mark.parametrize(
+    ("sizes", "room"),
+    [([], 0), ([16] * 9, 16), ([16, 40, 60], 60), ([16] * 9 + [200], 16), ([256] * 9, 256), ([257] * 9, 0)],
+)
+def test_rows_get_room_for_their_texts_unless_that_wastes_much_space(sizes, room):
+    assert lookup_records.choose_texts_bytes(np.array(sizes, np.int64)) == room
