@@ -4,7 +4,8 @@ Prints what the backup costs, how long a payment waits until it is backed up, an
 first payment.
 
 With a number of transfers it instead restores a ledger that has them. The last half million are in the log behind the
-snapshot, as much as a node lets come together.
+snapshot, as much as a node lets come together. --lazy restores it lazily, and --points compares the CPU time of the
+three ways to name the entry before the last one.
 """
 
 import argparse
@@ -18,6 +19,8 @@ import msgspec
 
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_ledger import CLUSTER, LargeLedger
+from raftpay.backup.points import index_at, rebuild_before
+from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupRepository, SavedState
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
@@ -30,7 +33,7 @@ from raftpay.lab.drills.load import run_load
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import BATCH_EVENTS_MAX
+from raftpay.ledger.types import BATCH_EVENTS_MAX, Command, CreateTransfers
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.log import REGULAR
@@ -83,7 +86,7 @@ def exposures_s(target: Path, cluster_id: str, since_ns: int) -> list[float]:
     return list(found.values())
 
 
-def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
+def first_payment(folder: Path, cluster_id: str, target: Path, *, is_lazy: bool = False) -> None:
     """Restore, start the nodes, open the ledger, and pay."""
     started_s = time.monotonic()
     restored = folder / "restored"
@@ -92,7 +95,8 @@ def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
     backups = BackupRepository(FolderStore(target))
     history = backups.history(cluster_id)
     config = load(restored / "cluster.toml")
-    restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes())
+    lazy = LazyRestore(target.as_uri(), print) if is_lazy else None
+    restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes(), lazy=lazy)
     filled_s = time.monotonic() - started_s
     with LocalCluster(restored) as cluster, Client(cluster.addresses, deadline_s=60) as client:
         client.open_books()
@@ -102,11 +106,33 @@ def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
         print(f"restored in {filled_s:.1f} s, first payment {paid_s:.1f} s after the restore began")
 
 
+def compare_points(folder: Path, target: Path) -> None:
+    backups, sizes = BackupRepository(FolderStore(target)), WindowSizes()
+    history = backups.history(CLUSTER, is_whole=False)
+    *_, entry = backups.entries(history.recipe(history.end))
+    command = msgspec.msgpack.decode(entry.payload[2:], type=Command)
+    (request,) = command.requests
+    assert isinstance(request, CreateTransfers)
+    ways = {
+        "--to-index": lambda: rebuild_ledger(backups, history.recipe(entry.index - 1), folder, sizes),
+        "--to-time": lambda: rebuild_ledger(
+            backups, history.recipe(index_at(backups, history, command.time - 1)), folder, sizes
+        ),
+        "--before": lambda: rebuild_before(backups, history, request.events[0].id, folder, sizes),
+    }
+    for option, rebuild in ways.items():
+        began_s = time.process_time()
+        with rebuild() as state:
+            print(f"{option}: entry {state.index} after {time.process_time() - began_s:.1f} s of CPU")
+
+
 def back_up_large(folder: Path, target: Path, transfers: int) -> None:
     """A backup of a large ledger, as a node would have shipped it."""
     large_ledger = LargeLedger(folder, MANY_ACCOUNTS, transfers - LOG_TRANSFERS)
     backups, disk, written = BackupRepository(FolderStore(target)), large_ledger.archive.disk, SnapshotResult()
-    snapshot = LedgerStateMachine(large_ledger.ledger, large_ledger.archive).snapshot()
+    machine = LedgerStateMachine(large_ledger.ledger, large_ledger.archive)
+    machine.names_summaries = True
+    snapshot = machine.snapshot()
     header = SnapshotHeader(cluster_hash(CLUSTER), 1, 1, b"", list(snapshot.files))
     run_steps(SnapshotStore.open(disk, CLUSTER).write(header, snapshot.chunks(), written))
     assert written.info is not None
@@ -148,7 +174,10 @@ def report(folder: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.disaster", description=__doc__)
     parser.add_argument("transfers", type=int, nargs="?", help=f"restore so many, more than {LOG_TRANSFERS:,}")
-    transfers: int | None = parser.parse_args().transfers
+    parser.add_argument("--lazy", action="store_true", help="with a number of transfers: restore lazily")
+    parser.add_argument("--points", action="store_true", help="with a number of transfers: compare points in time")
+    arguments = parser.parse_args()
+    transfers: int | None = arguments.transfers
     if transfers is not None and transfers <= LOG_TRANSFERS:
         parser.error(f"{transfers:,} transfers: expected more than {LOG_TRANSFERS:,}, which are in the log alone")
     with TemporaryDirectory(prefix="raftpay-disaster-") as made:
@@ -157,7 +186,9 @@ def main() -> None:
         else:
             (Path(made) / "target").mkdir()
             back_up_large(Path(made) / "ledger", Path(made) / "target", transfers)
-            first_payment(Path(made), CLUSTER, Path(made) / "target")
+            if arguments.points:
+                compare_points(Path(made), Path(made) / "target")
+            first_payment(Path(made), CLUSTER, Path(made) / "target", is_lazy=arguments.lazy)
 
 
 if __name__ == "__main__":
