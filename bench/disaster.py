@@ -10,6 +10,8 @@ three ways to name the entry before the last one.
 
 import argparse
 import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from statistics import median, stdev
 from tempfile import TemporaryDirectory
@@ -20,7 +22,7 @@ import msgspec
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_ledger import CLUSTER, LargeLedger
 from raftpay.backup.points import index_at, rebuild_before
-from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, rebuild_ledger
 from raftpay.backup.repository import BackupRepository, SavedState
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
@@ -113,7 +115,7 @@ def compare_points(folder: Path, target: Path) -> None:
     command = msgspec.msgpack.decode(entry.payload[2:], type=Command)
     (request,) = command.requests
     assert isinstance(request, CreateTransfers)
-    ways = {
+    ways: dict[str, Callable[[], AbstractContextManager[RebuiltLedger]]] = {
         "--to-index": lambda: rebuild_ledger(backups, history.recipe(entry.index - 1), folder, sizes),
         "--to-time": lambda: rebuild_ledger(
             backups, history.recipe(index_at(backups, history, command.time - 1)), folder, sizes

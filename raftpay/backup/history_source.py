@@ -8,17 +8,21 @@ Nothing has to be reserved in the backup. Sealed files are in `history/`, from w
 """
 
 import logging
-from functools import partial
+from collections.abc import Callable
+from functools import cache, partial
+from pathlib import Path
 from typing import Final
 
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.objects import BackupObjects
 from raftpay.backup.repository import HISTORY
+from raftpay.backup.stores.store import open_store
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import ConfigError, CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.replica.replica import Replica
+from raftpay.storage.disk import Disk
 from raftpay.storage.marker_files import (
     HISTORY_KEY_NAME,
     HISTORY_SOURCE_NAME,
@@ -34,6 +38,25 @@ _DAMAGE_ADVICE: Final = (
     "Put that object back from a copy or an earlier version of the backup, or copy {name} from a disk of the old "
     "cluster into this node's data directory. The node then goes on by itself"
 )
+
+
+def read_missing_history(disk: Disk, identity: Path | None) -> Callable[[StateFile], bytes]:
+    """Return a function that downloads what a stopped node's directory lacks. It opens the backup on first use.
+
+    `identity` is the key file to use if the directory has none. The function raises ConfigError and StorageError.
+    """
+
+    @cache
+    def objects() -> BackupObjects:
+        key = read_history_key(disk)
+        keys = BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(identity)
+        return BackupObjects(open_store(read_history_source(disk)), keys)
+
+    return lambda file: _content(objects(), file)
+
+
+def _content(objects: BackupObjects, file: StateFile) -> bytes:
+    return b"".join(objects.file(f"{HISTORY}/{file.digest.hex()}"))
 
 
 class BackupSource:
@@ -82,7 +105,7 @@ class BackupSource:
     def _download(self, file: StateFile) -> bytes:
         objects = self._objects = self._objects or self._open()
         try:
-            return b"".join(objects.file(f"{HISTORY}/{file.digest.hex()}"))
+            return _content(objects, file)
         except CorruptionError as error:
             raise StorageError(f"{error}. {_DAMAGE_ADVICE.format(name=file.name)}") from error
         except ConfigError as error:

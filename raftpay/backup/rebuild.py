@@ -14,6 +14,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+import msgspec
+
+from raftpay.backup.catalog import contiguous_blocks
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, Rejected
@@ -23,13 +26,16 @@ from raftpay.history.derive_all import derive_all
 from raftpay.history.missing import is_partial, mark_partial
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.raft.configurations import BOOTSTRAP_INDEX
 from raftpay.raft.log import MEMBERS
+from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.failed_entries import LoggedEvent
 from raftpay.replica.replay import apply_entry
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.atomic_files import read_parts, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
-from raftpay.storage.journal import JournalOptions
+from raftpay.storage.journal import Entry, JournalOptions
+from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import (
     SnapshotHeader,
     SnapshotResult,
@@ -122,40 +128,78 @@ def rebuild_ledger(
                     raise error from None
                 on_damage(f"{error}. Rebuilding the same ledger from an older snapshot, with more of the log")
         if recipe.before is not None:
-            if (last := _index_before(backups, recipe, replica, recipe.before[0])) is None:
-                raise Rejected(recipe.before[1])
-            # An entry cannot be undone, so the replay begins again. The history on disk is used as it is.
+            recipe = _Replay(backups, recipe, replica, differences).find(*recipe.before)
+            # The last entry has made the transfer, and cannot be undone. So the ledger is loaded again.
             replica.close()
-            recipe = replace(recipe, index=last)
             read_missing = replica.archive.read_missing
             replica = opened.enter_context(closing(_open(replica.disk, recipe.cluster_id, sizes, parts)))
             replica.archive.read_missing = read_missing
-        term, index = (0, 0) if recipe.snapshot is None else (recipe.snapshot.term, recipe.snapshot.index)
-        _compare(replica, recipe, index, differences)
-        members = b"" if replica.snapshots.newest is None else replica.snapshots.newest.header.members
-        for entry in backups.entries(recipe):
-            members = entry.payload[1:] if entry.payload[:1] == MEMBERS else members
-            apply_entry(entry, replica.machine)
-            _seal(replica)
-            _compare(replica, recipe, entry.index, differences)
-            term = entry.term
+        replay = _Replay(backups, recipe, replica, differences)
+        replay.run()
         for difference in differences.values():
             raise difference
         run_steps(replica.archive.finish())
         source = (lazy.url, backups.objects.keys.reading_file()) if lazy and replica.archive.is_partial else None
-        ledger = recipe.cluster_id, recipe.bootstrap_id, recipe.index, term, replica.ledger.time
-        yield RebuiltLedger(*ledger, replica, members, history_source=source)
+        ledger = recipe.cluster_id, recipe.bootstrap_id, recipe.index, replay.term, replica.ledger.time
+        yield RebuiltLedger(*ledger, replica, replay.members, history_source=source)
 
 
-def _index_before(backups: BackupRepository, recipe: RestoreRecipe, replica: Replica, transfer_id: str) -> int | None:
-    """Apply the recipe's entries until one makes this transfer. Return the index of the entry before it, or None."""
-    for entry in backups.entries(recipe):
-        apply_entry(entry, replica.machine)
-        if replica.ledger.lookup_transfers([transfer_id]) != [None]:
-            # The entry's rows are not sealed, because they must not become a part of the restored history.
-            return entry.index - 1
-        _seal(replica)
-    return None
+class _Replay:
+    """Applies a recipe's log entries to a replica that has loaded its snapshot. `differences` is as for `_compare`."""
+
+    def __init__(
+        self,
+        backups: BackupRepository,
+        recipe: RestoreRecipe,
+        replica: Replica,
+        differences: dict[str, CorruptionError],
+    ) -> None:
+        self._backups, self._recipe, self._replica, self._differences = backups, recipe, replica, differences
+        # The term of the last entry that was applied, and the encoded member list that was in force then.
+        self.term = 0 if recipe.snapshot is None else recipe.snapshot.term
+        self.members = b"" if replica.snapshots.newest is None else replica.snapshots.newest.header.members
+        _compare(replica, recipe, recipe.first - 1, differences)
+
+    def run(self) -> None:
+        for entry in self._backups.entries(self._recipe):
+            apply_entry(entry, self._replica.machine)
+            self._note_applied(entry)
+
+    def find(self, transfer_id: str, message: str) -> RestoreRecipe:
+        """Apply entries until one makes this transfer, or else raise Rejected with `message`.
+
+        Returns the recipe that leads from the replica's newest snapshot to the entry before that one.
+        """
+        recipe, mention = self._recipe, msgspec.msgpack.encode(transfer_id)
+        start, has_stopped = recipe.snapshot, False
+        for entry in self._backups.entries(recipe):
+            # The first entry with the id nearly always makes the transfer. A snapshot before it saves a second replay.
+            if not has_stopped and mention in entry.payload:
+                has_stopped = True
+                if entry.index > max(recipe.first, BOOTSTRAP_INDEX + 1):
+                    start = save_snapshot(self._replica, recipe.cluster_id, entry.index - 1, self.term, self.members)
+            apply_entry(entry, self._replica.machine)
+            if self._replica.ledger.lookup_transfers([transfer_id]) != [None]:
+                # The entry's rows are not sealed, because they must not become a part of the restored history.
+                blocks = contiguous_blocks(recipe.blocks, 0 if start is None else start.index)
+                return replace(recipe, index=entry.index - 1, snapshot=start, blocks=blocks)
+            self._note_applied(entry)
+        raise Rejected(message)
+
+    def _note_applied(self, entry: Entry) -> None:
+        self.term, self.members = entry.term, entry.payload[1:] if entry.payload[:1] == MEMBERS else self.members
+        _seal(self._replica)
+        _compare(self._replica, self._recipe, entry.index, self._differences)
+
+
+def save_snapshot(replica: Replica, cluster_id: str, index: int, term: int, members: bytes) -> SnapshotObject:
+    """Write a snapshot of a replica that does not run. It has applied the entry with this index and term."""
+    snapshot, written = replica.machine.snapshot(), SnapshotResult()
+    header = SnapshotHeader(cluster_hash(cluster_id), index, term, members, [])
+    run_steps(write_snapshot(replica.snapshots, header, snapshot, written))
+    snapshot.release()
+    assert written.info is not None
+    return SnapshotObject(index, term, written.info.digest.hex())
 
 
 def _read(backups: BackupRepository, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:

@@ -21,6 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR
+from raftpay.backup.history_source import read_missing_history
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.config import ClusterConfig
@@ -41,14 +42,14 @@ from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.journal_format import without_advice
-from raftpay.storage.marker_files import check_not_diverged
+from raftpay.storage.marker_files import check_not_diverged, has_history_source
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore
 
 _PARTIAL_ADVICE: Final = (
-    "Start the surviving nodes: without a leader they still fetch history from each other. Stop them once `raftpay "
-    "status` shows that this one has it all, and plan again. If none has it, `raftpay restore` the backup, and bring "
-    "back the last payments with `raftpay reconcile --old` and this directory"
+    "Start the surviving nodes: without a leader they still fetch history from each other or the backup. Stop them "
+    "once `raftpay status` shows that this one has it all, and plan again. If none has it, `raftpay restore` the "
+    "backup, and bring back the last payments with `raftpay reconcile --old` and this directory"
 )
 
 
@@ -168,16 +169,22 @@ def _describe(path: Path, log: RaftLog) -> Survivor:
 
 
 @contextmanager
-def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | None = None) -> Iterator[RebuiltLedger]:
+def surviving_ledger(
+    found: DiskSurvey, sizes: WindowSizes, *, to_index: int | None = None, identity: Path | None = None
+) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger of the best surviving disk in memory, up to its last log entry or to `to_index`.
 
     Transfers after the last one known to be committed are included, but are in doubt. Raises Rejected if the disk
     cannot be replayed to exactly `to_index`. Also raises CorruptionError and FormatVersionError.
+
+    If the disk lacks history after a lazy restore, that is read from the backup as needed, with the key `identity`.
     """
     options = ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
     best = found.best
     replica = Replica.open(OverlayDisk(Path(best.path)), options)
     try:
+        if has_history_source(replica.disk):
+            replica.archive.read_missing = read_missing_history(replica.disk, identity)
         start = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
         last = best.last_index if to_index is None else to_index
         if not start <= last <= best.last_index:

@@ -11,19 +11,16 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, copy_state, rebuild_ledger
+from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, copy_state, rebuild_ledger, save_snapshot
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.failover.host_restore import HostRestore, first_members
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import BOOTSTRAP_INDEX, Member, bootstrap_id, decode_members, encode_members
-from raftpay.raft.snapshots import write_snapshot
-from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
-from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.marker_files import (
     save_history_source,
     save_origin_nodes,
@@ -31,7 +28,6 @@ from raftpay.storage.marker_files import (
     save_restore_point,
     save_synchronous_origin,
 )
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +160,7 @@ def fill_disks(
         is_copy=is_copy,
         fork=None if is_standby or end is None else state.committed_end or end,
     )
-    snapshot = _write_snapshot(state, members)
+    snapshot = save_snapshot(state.replica, state.cluster_id, state.index, state.term, encode_members(members))
     for name, disk in disks.items():
         _fill(disk, members[name].incarnation or draw(name), new_id, state, snapshot)
         if state.history_source is not None:
@@ -187,17 +183,6 @@ def _open_empty(node: NodeConfig) -> DataDirectory:
             f"{error}. A new cluster begins in empty directories only, and nothing was written. Stop {node.name}, "
             "and move its old data aside: keep it until you know that nothing in it is missing"
         ) from error
-
-
-def _write_snapshot(state: RebuiltLedger, members: Mapping[str, Member]) -> SnapshotObject:
-    """Write the rebuilt ledger as the first snapshot of the new cluster."""
-    cluster, index = cluster_hash(state.cluster_id), state.index
-    snapshot, written = state.replica.machine.snapshot(), SnapshotResult()
-    header = SnapshotHeader(cluster, index, state.term, encode_members(members), [])
-    run_steps(write_snapshot(state.replica.snapshots, header, snapshot, written))
-    snapshot.release()
-    assert written.info is not None
-    return SnapshotObject(index, state.term, written.info.digest.hex())
 
 
 def _fill(disk: Disk, incarnation: int, new_id: int, state: RebuiltLedger, snapshot: SnapshotObject) -> None:

@@ -29,6 +29,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[int, str]
     target, batches = tmp_path_factory.mktemp("backup"), [batch(number) for number in range(BATCHES)]
     timestamp = STEP_NS * IMPORTED_AT + 500
     batches[IMPORTED_AT] = [Transfer("imported", "alice", "bob", 1, flags=TransferFlag.IMPORTED, timestamp=timestamp)]
+    # Another transfer mentions this one's id before it is made.
+    batches[64][0] = Transfer("t064-0", "alice", "bob", 7, reference="t065-9")
     backups = BackupRepository(FolderStore(target))
     return target, back_up(tmp_path_factory.mktemp("n1"), backups, batches, snapshot_every=5)
 
@@ -64,7 +66,15 @@ def test_a_time_means_the_last_entry_whose_events_are_all_that_old(store: Counti
 
 @pytest.mark.parametrize(
     ("transfer_id", "number"),
-    [("t000-3", 0), ("t019-9", 19), ("imported", IMPORTED_AT), ("t062-0", 62), ("t063-0", 63), ("t065-9", 65)],
+    [
+        ("t000-3", 0),
+        ("t019-9", 19),
+        ("imported", IMPORTED_AT),
+        ("t062-0", 62),
+        ("t063-0", 63),
+        ("t065-0", 65),
+        ("t065-9", 65),
+    ],
 )
 def test_the_ledger_before_a_transfer_is_rebuilt_with_history_that_is_fetched_once(
     made: tuple[Path, dict[int, str]], store: CountingStore, tmp_path: Path, transfer_id: str, number: int

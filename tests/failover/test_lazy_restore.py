@@ -22,9 +22,10 @@ from raftpay.backup.repository import HISTORY, BackupRepository, open_backups, o
 from raftpay.backup.retention import expire
 from raftpay.client import AsyncClient, NotCommitted
 from raftpay.config import ClusterConfig, parse, render_local
-from raftpay.errors import CorruptionError
+from raftpay.errors import ConfigError, CorruptionError
 from raftpay.failover import fence, standby, takeover
 from raftpay.failover.host_restore import HostRestore
+from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
 from raftpay.failover.restore import RestoreSummary, restore, restore_into
 from raftpay.history.missing import is_partial
 from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
@@ -214,12 +215,16 @@ def test_credentials_in_a_url_are_not_stored(tmp_path: Path) -> None:
     assert [*content(tmp_path).values()] == [b"s3://bucket/prefix\n"]
 
 
-def test_a_directory_that_is_set_aside_keeps_no_key(backup: Backup) -> None:
+def test_a_directory_that_is_set_aside_keeps_no_key_and_can_be_reconciled_with_one(backup: Backup) -> None:
     config, _, _ = backup.restore()
 
     aside = put_aside(config, "n2", leader_within_s=None)
 
     assert not (aside / HISTORY_KEY_NAME).exists()
+    with surviving_ledger(survey_disks([aside]), SIZES) as old, pytest.raises(ConfigError, match="Give --identity"):
+        old.replica.ledger.lookup_transfers([OLD.id])
+    with surviving_ledger(survey_disks([aside]), SIZES, identity=backup.folder / "identity") as old:
+        assert old.replica.ledger.lookup_transfers([OLD.id])[0].amount == OLD.amount
 
 
 # ---- the nodes' part

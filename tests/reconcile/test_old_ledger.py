@@ -7,8 +7,9 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from raftpay.backup.rebuild import save_snapshot
 from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
-from raftpay.failover.restore import _fill, _write_snapshot
+from raftpay.failover.restore import _fill
 from raftpay.ledger import CreateAccounts
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.raft.configurations import Member, bootstrap_id, encode_members
@@ -48,7 +49,8 @@ def written(source, name, *requests, members=None, **epoch):
         if requests:
             send(state.replica.ledger, *requests)
         later = dataclasses.replace(state, index=state.index + 1)
-        _fill(directory.disk, members["n0"], own, later, _write_snapshot(later, members))
+        snapshot = save_snapshot(later.replica, CLUSTER, later.index, later.term, encode_members(members))
+        _fill(directory.disk, members["n0"].incarnation, own, later, snapshot)
         directory.assign(CLUSTER, "n0")
     return directory.path
 

@@ -338,7 +338,9 @@ def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLed
     """Rebuild the ledger from before the recovery, from the data directories or the backup that --old names."""
     olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
     if not any("://" in old for old in olds):
-        with old_ledger_in([Path(old) for old in olds], now, to_index=args.to_index, say=say) as ledger:
+        with old_ledger_in(
+            [Path(old) for old in olds], now, to_index=args.to_index, say=say, identity=args.identity
+        ) as ledger:
             yield ledger
         return
     if len(olds) > 1:
