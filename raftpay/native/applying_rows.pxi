@@ -87,28 +87,43 @@ cdef class View:
 
     cdef void prefetch(self, Py_ssize_t place) noexcept:
         """Prefetch the memory that `read` will need for the row at `place`."""
-        cdef Py_ssize_t number
-        cdef array column
-        for number in range(len(self.numbers)):
-            column = <array>self.numbers[number]
-            prefetch(column.data.as_chars + place * column.ob_descr.itemsize)
-        prefetch(self.ids._ends.data.as_longlongs + place)
+        self.prefetch_outline(place)
+        prefetch(self.amounts.data.as_longlongs + place)
+        prefetch(self.timestamps.data.as_longlongs + place)
+        prefetch(self.codes.data.as_ushorts + place)
+        prefetch(self.target_amounts.data.as_longlongs + place)
+        prefetch(self.timeouts.data.as_longlongs + place)
+        prefetch(self.value_dates.data.as_ushorts + place)
+        prefetch(self.hold_totals.data.as_longlongs + place)
+        prefetch(self.deadlines.data.as_longlongs + place)
         prefetch(self.references._ends.data.as_longlongs + place)
         prefetch(self.target_ids._ends.data.as_longlongs + place)
-        prefetch(self.callers._ends.data.as_longlongs + place)
         prefetch(self.metadata._ends.data.as_longlongs + place)
         prefetch(self.transaction_ids._ends.data.as_longlongs + place)
 
-    cdef inline int read(self, Py_ssize_t place, Row *row) except -1:
+    cdef inline void prefetch_outline(self, Py_ssize_t place) noexcept:
+        prefetch(self.ids._ends.data.as_longlongs + place)
+        prefetch(self.callers._ends.data.as_longlongs + place)
+        prefetch(self.debits.data.as_ints + place)
+        prefetch(self.credits.data.as_ints + place)
+        prefetch(self.flags.data.as_ushorts + place)
+        prefetch(self.links.data.as_longlongs + place)
+
+    cdef inline int read_outline(self, Py_ssize_t place, Row *row) except -1:
+        """Read only the number, id, caller, accounts, flags and link of the row at `place`."""
         assert 0 <= place < self.count()
         row.row = self.first + place if self.rows is None else self.rows.data.as_longlongs[place]
-        row.id, row.reference = self.ids.span(place), self.references.span(place)
-        row.target_id, row.caller = self.target_ids.span(place), self.callers.span(place)
-        row.metadata, row.transaction_id = self.metadata.span(place), self.transaction_ids.span(place)
+        row.id, row.caller = self.ids.span(place), self.callers.span(place)
         row.debit, row.credit = self.debits.data.as_ints[place], self.credits.data.as_ints[place]
+        row.flags, row.link = self.flags.data.as_ushorts[place], self.links.data.as_longlongs[place]
+        return 0
+
+    cdef inline int read(self, Py_ssize_t place, Row *row) except -1:
+        self.read_outline(place, row)
+        row.reference, row.target_id = self.references.span(place), self.target_ids.span(place)
+        row.metadata, row.transaction_id = self.metadata.span(place), self.transaction_ids.span(place)
         row.amount, row.timestamp = self.amounts.data.as_longlongs[place], self.timestamps.data.as_longlongs[place]
-        row.code, row.flags = self.codes.data.as_ushorts[place], self.flags.data.as_ushorts[place]
-        row.link, row.timeout_s = self.links.data.as_longlongs[place], self.timeouts.data.as_longlongs[place]
+        row.code, row.timeout_s = self.codes.data.as_ushorts[place], self.timeouts.data.as_longlongs[place]
         row.target_amount = self.target_amounts.data.as_longlongs[place]
         row.value_date = self.value_dates.data.as_ushorts[place]
         row.hold_total, row.expires_at = self.hold_totals.data.as_longlongs[place], self.deadlines.data.as_longlongs[place]
@@ -211,7 +226,7 @@ cdef class Tables:
     Between `_begin` and `_end`, this class caches the counters below, and Python must not use the tables. `_volume`,
     `_opened` and `_noted` are still to be added to LedgerTables.volume, PendingTable.open_count and RowStore.notes.
     `_first_row` is the first row of the oldest block. `_views` is keyed by a block's index, or by -1 minus the index of
-    a part of the retained holds.
+    a part of the retained holds. `_recent` is the block among them that was used last.
     """
 
     cdef object _tables, _accounts, _transfers, _pendings, _retained, _reversed
@@ -221,7 +236,7 @@ cdef class Tables:
     cdef dict _views
     cdef IdRows _rows, _newest
     cdef Deadlines _deadlines
-    cdef View _open
+    cdef View _open, _recent
     cdef array _pending_rows
     cdef Balances _of
     cdef int64 _base, _first_row, _last_timestamp, _opened, _noted
@@ -264,6 +279,7 @@ cdef class Tables:
                 if view.ended:
                     self._retained.note_ended(view.links[0], view.ended)
             self._views.clear()
+            self._recent = None
         return 0
 
     # Finding rows.
@@ -282,7 +298,9 @@ cdef class Tables:
         if row >= self._open.first:
             return self._open
         if row >= self._first_row:
-            return self._view(_last_not_above(self._firsts, row))
+            if self._recent is None or not 0 <= row - self._recent.first < self._recent.count():
+                self._recent = self._view(_last_not_above(self._firsts, row))
+            return self._recent
         return self._view(-1 - _last_not_above(self._part_rows, row))
 
     cdef int _read(self, int64 number, Row *row) except -1:
@@ -290,18 +308,25 @@ cdef class Tables:
         cdef View view = self._view_of(number)
         return view.read(view.place_of(number), row)
 
-    cdef inline bint _find(self, uint64 fingerprint, Span id_, Row *row) except -1:
-        """Read the row with this id into `row`. Return False if no row in memory has the id."""
+    cdef int _read_outline(self, int64 number, Row *row) except -1:
+        cdef View view = self._view_of(number)
+        return view.read_outline(view.place_of(number), row)
+
+    cdef inline bint _find(self, uint64 fingerprint, Span id_, Row *row, bint is_outline=False) except -1:
+        """Read the row with this id, or only its outline, into `row`. Return False if no row in memory has the id."""
         cdef uint64 place = fingerprint
         while self._rows.slot(place).number:
             if self._rows.slot(place).fingerprint == fingerprint:
-                self._read(self._rows.slot(place).number - 1, row)
+                if is_outline:
+                    self._read_outline(self._rows.slot(place).number - 1, row)
+                else:
+                    self._read(self._rows.slot(place).number - 1, row)
                 if _is_same(row.id, id_):
                     return True
             place += ROW_SHARDS
         return False
 
-    cdef inline bint _find_target(self, uint64 fingerprint, Span id_, Row *row) except -1:
+    cdef inline bint _find_target(self, uint64 fingerprint, Span id_, Row *row, bint is_outline=False) except -1:
         """Read the row that a target id refers to, like RowStore.target. Return False if it is not in memory."""
         cdef uint64 place = fingerprint
         while self._newest.slot(place).number:
@@ -310,21 +335,29 @@ cdef class Tables:
                 if _is_same(_hold_id(row.id), id_):
                     return True
             place += ROW_SHARDS
-        return self._find(fingerprint, id_, row)
+        return self._find(fingerprint, id_, row, is_outline)
 
-    cdef int _prefetch_row(self, uint64 fingerprint, int step, Event *event) except -1:
+    cdef int _prefetch_row(self, Event *event, int step, bint is_outline) except -1:
         """Prefetch what `_find_target` will read, in two steps. Step 1 also notes the target's accounts."""
-        cdef int64 row = self._newest.likely_row(fingerprint)
+        cdef int64 row = self._newest.likely_row(event.target_fingerprint) if self._newest._count else -1
         if row < 0:
-            row = self._rows.likely_row(fingerprint)
+            row = self._rows.likely_row(event.target_fingerprint)
         if row < 0:
             return 0
         cdef View view = self._view_of(row)
         cdef Py_ssize_t place = view.place_of(row)
-        if step == 0:
+        if step == 0 and is_outline:
+            view.prefetch_outline(place)
+        elif step == 0:
             view.prefetch(place)
         else:
             prefetch(view.ids.at(place))
+            prefetch(view.ids.at(place + 1))
+            prefetch(view.callers.at(place))
+            if not is_outline:
+                prefetch(view.references.at(place))
+                prefetch(view.references.at(place + 1))
+                prefetch(view.metadata.at(place))
             event.likely_debit, event.likely_credit = view.debits.data.as_ints[place], view.credits.data.as_ints[place]
         return 0
 

@@ -54,7 +54,7 @@ cdef class Engine(TransferRules):
             self._prefetch_targets(command, place)
             if not event.target_id.size:
                 continue
-            is_found = self._find_target(event.target_fingerprint, command.span(event.target_id), &row)
+            is_found = self._find_target(event.target_fingerprint, command.span(event.target_id), &row, True)
             # A retained hold that has ended may have been continued in rows that are only on disk.
             if not is_found or (row.row < self._first_row and self._deadlines.status(row.link)[0] != PENDING_OPEN):
                 ids.add(command.span(event.target_id))
@@ -74,7 +74,7 @@ cdef class Engine(TransferRules):
         if not needs_disk:
             count = min(count, note.row - note.link)
             for index in range(note.row - note.link):
-                self._read(note.link + index, &leg)
+                self._read_outline(note.link + index, &leg)
                 needs_disk |= leg.flags & REVERSAL != 0
         self._end()
         if needs_disk:
@@ -114,7 +114,7 @@ cdef class Engine(TransferRules):
         self._command, self._version, self._results, self._next_prefetch = command, version, results, 0
         self._has_one_currency = len(self._currencies._texts) == 1
         self._find_accounts()
-        self._begin()
+        self._resume()
         self._open.reserve(command)
         self._name, self._uses_cards = None, False
         for number in range(len(command.sizes)):
@@ -187,7 +187,7 @@ cdef class Engine(TransferRules):
                     prefetch(self._newest.slot(event.target_fingerprint))
                 elif step < 3:
                     if event.target_id.size:
-                        self._prefetch_row(event.target_fingerprint, step - 1, event)
+                        self._prefetch_row(event, step - 1, False)
                 elif event.likely_debit >= 0 and event.likely_credit >= 0:
                     self._prefetch_accounts(event.likely_debit, event.likely_credit, step - 3)
         self._next_prefetch = place + AHEAD
@@ -229,7 +229,7 @@ cdef class Engine(TransferRules):
         results = self._ask(self._command.decoded(first, end), time, is_import=is_import)
         assert len(results) == end - first
         self._results[first + self._shift : end + self._shift] = results
-        return self._begin()
+        return self._resume()
 
     cdef inline bint _try_chain(self, Py_ssize_t first, Py_ssize_t end) except -1:
         """Apply or refuse the whole linked chain. Return False, with nothing changed, if Python must decide."""
@@ -255,7 +255,7 @@ cdef class Engine(TransferRules):
         for place in range(first, end):
             self._results[place + self._shift] = result if place == failed else LINKED_EVENT_FAILED
         if self._spends_id[result]:
-            self._tables.record_failure(self._command.text(events[failed].id), result)
+            self._record_failure(events[failed].fingerprint, events[failed].id, result, 0)
         return True
 
     cdef bint _try_repeated(self, Py_ssize_t first, Py_ssize_t end) except -1:
@@ -290,7 +290,7 @@ cdef class Engine(TransferRules):
         decoded = self._command.decoded_transaction(txn)
         self._results[place], receipt = self._ask_transaction(decoded, time)
         self._receipts.append(receipt)
-        return self._begin()
+        return self._resume()
 
     cdef int _try_transaction(self, Transaction *txn, int64 time) except -1:
         """Apply or refuse the transaction and add its receipt. Return its result, or ASK with nothing changed."""
@@ -321,7 +321,7 @@ cdef class Engine(TransferRules):
         self._last_timestamp = last_timestamp
         if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED:
             return ASK
-        self._tables.record_failure(self._command.text(txn.id), result, index + 1)
+        self._record_failure(txn.fingerprint, txn.id, result, index + 1)
         self._receipts.append(_refusal(room, result, index, done == txn.end))
         return result
 

@@ -99,7 +99,7 @@ cdef class Screening:
             if not flags & (LINKED | PENDING) or self._rights.covers(credited):
                 return True
             return self._takes_any_credit(self._rules._names.row_of(event.credit_fingerprint, credited))
-        if not self._rules._find_target(event.target_fingerprint, self._command.span(event.target_id), &target):
+        if not self._rules._find_target(event.target_fingerprint, self._command.span(event.target_id), &target, True):
             return False
         if target.flags == NOTE or not self._rights.may_target(flags, &target):
             return False

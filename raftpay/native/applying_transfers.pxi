@@ -1,5 +1,50 @@
 # Applies single transfers by the rules of ledger/rules/transfers.py. Part of applying.pyx.
 
+@cython.final
+cdef class FailedFilter:
+    """A Bloom filter for LedgerTables.failed_ids, so that looking up a new id needs no str.
+
+    `_bits` has one bit set for each failed id numbered [_first, _end). The filter passes every id while `_is_open`.
+    """
+
+    cdef bytearray _bits
+    cdef uint64 _mask
+    cdef int64 _first, _end
+    cdef bint _is_open
+
+    def __cinit__(self):
+        self._bits, self._mask, self._first, self._end = bytearray(1), 7, -1, -1
+
+    cdef inline bint may_have(self, uint64 fingerprint) noexcept:
+        return self._is_open or PyByteArray_AS_STRING(self._bits)[(fingerprint & self._mask) // 8] >> fingerprint % 8 & 1
+
+    cdef inline void add(self, uint64 fingerprint) noexcept:
+        PyByteArray_AS_STRING(self._bits)[(fingerprint & self._mask) // 8] |= <char>(1 << fingerprint % 8)
+
+    cdef int update(self, transfers, dict failed_ids) except -1:
+        """Add the ids that have failed since the last call. Call it whenever Python may have changed `failed_ids`."""
+        cdef list blocks = transfers.blocks
+        cdef int64 first = blocks[0].first_failed, end = transfers.failed_count
+        cdef Py_ssize_t number = len(blocks)
+        # Any other id than those of the blocks was read from disk for this command.
+        self._is_open = len(failed_ids) != end - first
+        if end == self._end:
+            return 0
+        if self._first < 0 or 16 * <uint64>(end - self._first) > self._mask:
+            self._mask = (1ULL << max(12, int(32 * (end - first)).bit_length())) - 1
+            self._bits, self._first, self._end = bytearray(self._mask // 8 + 1), first, first
+        while number and end > self._end:
+            number -= 1
+            first = blocks[number].first_failed
+            for id_ in blocks[number].failed[max(0, self._end - first) :]:
+                if PyUnicode_IS_ASCII(<str?>id_):
+                    self.add(_fingerprint(_span_of(<str>id_)))
+            if first <= self._end:
+                break
+        self._end = end
+        return 0
+
+
 cdef class TransferRules(Tables):
     """Applies one transfer or leg of `_command` at a time. The checks run in the order of CreateTransferResult.
 
@@ -12,6 +57,7 @@ cdef class TransferRules(Tables):
     cdef InternedTexts _currencies
     cdef dict _masked, _failed_ids, _prefetched, _prefetched_newest
     cdef list _encoded
+    cdef FailedFilter _failed
     cdef TransferCommand _command
     cdef Rights _rights
     cdef int _version
@@ -23,11 +69,22 @@ cdef class TransferRules(Tables):
         self._masked, self._names, self._currencies = masked, tables.accounts.rows, tables.accounts.currencies
         self._failed_ids, self._prefetched = tables.failed_ids, tables.transfers.prefetched
         self._prefetched_newest, self._encoded = tables.transfers.prefetched_newest, []
+        self._failed = FailedFilter()
+
+    cdef int _resume(self) except -1:
+        """Like `_begin`, before transfers are applied."""
+        self._failed.update(self._transfers, self._failed_ids)
+        return self._begin()
+
+    cdef int _record_failure(self, uint64 fingerprint, Text id_, int result, Py_ssize_t place) except -1:
+        self._failed.add(fingerprint)
+        self._tables.record_failure(self._command.text(id_), result, place)
+        return 0
 
     # Finding rows.
 
     cdef inline int _prefetch_targets(self, TransferCommand command, Py_ssize_t place) except -1:
-        """Prefetch the memory that `_find_target` will need for the events after `place`."""
+        """Prefetch the memory that `_find_target` will need for the outlines of the targets after `place`."""
         cdef Event *event = &command._events[place]
         cdef Event *ahead
         cdef int step
@@ -39,7 +96,7 @@ cdef class TransferRules(Tables):
             for step in range(2):
                 ahead = event + (2 - step) * AHEAD
                 if ahead.target_id.size:
-                    self._prefetch_row(ahead.target_fingerprint, step, ahead)
+                    self._prefetch_row(ahead, step, True)
         return 0
 
     cdef inline bint _find_stored(self, uint64 fingerprint, Text id_, Row *row) except -1:
@@ -126,7 +183,7 @@ cdef class TransferRules(Tables):
         return result
 
     cdef inline bint _has_failed(self, uint64 fingerprint, Text id_) except -1:
-        return bool(self._failed_ids) and self._command.text(id_) in self._failed_ids
+        return self._failed.may_have(fingerprint) and self._command.text(id_) in self._failed_ids
 
     cdef bint _may_use_cards(self, int day, int64 time) except -1:
         """Record that card features are in use, and return whether the value date `day` is absent or allowed."""

@@ -285,8 +285,10 @@ class RowWindow:
         `first_slot` and `last_slot` give the half-open range of hold numbers that `part` covers.
         """
         is_open = self._tables.pendings.open_among(part.cells)
-        is_gone = is_open.translate(_INVERTED)
-        transfers, gone = self._tables.transfers, (selected(part.cells.ids, is_gone), selected(part.rows, is_gone))
+        transfers, gone = self._tables.transfers, (part.cells.ids, part.rows)
+        if 1 in is_open:
+            is_gone = is_open.translate(_INVERTED)
+            gone = selected(part.cells.ids, is_gone), selected(part.rows, is_gone)
         forget(transfers.rows, *gone)
         if transfers.newest:
             forget_successors(transfers.newest, *gone)
