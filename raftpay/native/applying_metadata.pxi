@@ -27,13 +27,23 @@ cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Text metadat
     return count
 
 
+cdef inline bint _needs_no_escape(uint64 word) noexcept:
+    """Return whether none of the eight bytes is a control character, a quotation mark or a backslash."""
+    cdef uint64 ones = 0x0101010101010101ULL, quotes = word ^ 0x22 * ones, backslashes = word ^ 0x5C * ones
+    # Subtracting sets the top bit of a byte that was smaller. Bytes whose own top bit is set do not count.
+    return not ((word - 0x20 * ones) | (quotes - ones) | (backslashes - ones)) & ~word & 0x80 * ones
+
+
 cdef inline char *_put_quoted(char *to, Span text, char following) noexcept:
     """Write a JSON string and the character `following`. Return the end address, or NULL for a control character."""
-    cdef Py_ssize_t place
+    cdef Py_ssize_t place, plain = 0
     cdef char byte
     to[0] = c'"'
-    to += 1
-    for place in range(text.size):
+    while plain + 8 <= text.size and _needs_no_escape(_word(text.at + plain)):
+        memcpy(to + 1 + plain, text.at + plain, 8)
+        plain += 8
+    to += 1 + plain
+    for place in range(plain, text.size):
         byte = text.at[place]
         if <uint8_t>byte < 0x20:
             return NULL

@@ -60,6 +60,17 @@ class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransact
     events: list[_Outline]
 
 
+class _AccountOutline(Account, frozen=True, array_like=True, gc=False):
+    """An account whose metadata stays encoded."""
+
+    metadata: msgspec.Raw = msgspec.Raw()  # type: ignore[assignment]  # never read
+
+
+class _AccountOutlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateAccounts.__struct_config__.tag):
+    events: list[_AccountOutline]
+
+
+_account_outlines: Final = msgspec.msgpack.Decoder(_AccountOutlines).decode
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
 _conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
 # This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
@@ -181,7 +192,7 @@ def scope_violation(
     if isinstance(request, CheckedRequest):
         if request.doubtful is not None:
             return ""
-        request = _batch_of(request.encoded)
+        request = _batch_of(request.encoded) if request.is_transfers else _accounts_of(request)
     foreign = next((name for name in dict.fromkeys(uses(request)) if not is_in_prefix(name, prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
@@ -195,6 +206,13 @@ def scope_violation(
         events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
         return next(filter(None, map(_transfer_violation, events)), "")
     return ""
+
+
+def _accounts_of(request: CheckedRequest) -> object:
+    """Decode a batch of accounts, but skip their metadata unless it could tell one of them from those of _REGISTER."""
+    batch = _account_outlines(request.encoded)
+    has_register = any(event.id in (FILES_ACCOUNT, RUNS_ACCOUNT) for event in batch.events)
+    return _batch_of(request.encoded) if has_register else batch
 
 
 def _transfer_violation(event: Transfer) -> str:

@@ -19,12 +19,10 @@ from raftpay.config import MIB
 from raftpay.errors import TooLargeError
 from raftpay.ledger import (
     Account,
-    AccountBalances,
     AccountRecord,
     CreateAccountResult,
     CreateTransferResult,
     Ledger,
-    MovedLeg,
     OperatorResult,
     Receipt,
     Transaction,
@@ -102,22 +100,11 @@ def transaction_ids(request: CheckedRequest) -> list[str]:
 
 def find_receipts(ledger: Ledger, ids: Sequence[str], prefix: str) -> Slices[list[Receipt]]:
     """Look up the receipts of existing or refused transactions, as a caller limited to `prefix` may see them."""
-    records = yield from ledger.queries.map_transactions(ids, prefix, _receipt_of)
-    others = [id_ for id_, record in zip(ids, records, strict=True) if record is None]
-    refusals = yield from ledger.queries.refusals(others, prefix)
-    of_refused = (Receipt() if refusal is None else refusal.receipt() for refusal in refusals)
-    return [next(of_refused) if record is None else record for record in records]
-
-
-def _receipt_of(record: TransactionRecord) -> Receipt:
-    return Receipt(
-        record.timestamp,
-        tuple(MovedLeg(leg.id, leg.debit_account, leg.credit_account, leg.amount) for leg in record.legs),
-        tuple(
-            AccountBalances(id_, after.debits_pending, after.debits_posted, after.credits_pending, after.credits_posted)
-            for id_, after in record.balances.items()
-        ),
-    )
+    found = yield from ledger.queries.receipts(ids, prefix)
+    others = [id_ for id_ in ids if id_ not in found]
+    for id_, refusal in zip(others, (yield from ledger.queries.refusals(others, prefix)), strict=True):
+        found[id_] = Receipt() if refusal is None else refusal.receipt()
+    return [found[id_] for id_ in ids]
 
 
 def visible_part(encoded: bytes, prefix: str) -> bytes:

@@ -33,6 +33,7 @@ from raftpay.ledger.command_codec import (
     scan_transactions,
     scan_transfers,
 )
+from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.rules.batches import create_batch
 from raftpay.ledger.tables.holds import Deadlines
@@ -264,6 +265,18 @@ def test_a_reference_is_scanned_only_if_it_is_valid_utf8() -> None:
         events = b"\x91\x97\xa1t\xa1a\xa1b\1\0\0" + bytes([0xA0 | len(text)]) + text
 
         assert scan_transfers(events)[0] == (text.decode(errors="ignore").encode() == text), text
+
+
+def test_each_character_of_metadata_is_stored_alike_at_every_place_in_a_word() -> None:
+    ledger = Ledger()
+    ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")])]))
+    pairs = [{"k": f"{'x' * at}{chr(code)}é{'y' * 9}"} for at in range(9) for code in range(0x100)]
+    events = [Transfer(f"t{number}", "a", "b", 1, metadata=one) for number, one in enumerate(pairs)]
+
+    ledger.apply(Command(100, [CreateTransfers(events)]))
+
+    assert ledger._tables.transfers.blocks[0].metadata[:] == [*map(encode_metadata, pairs)]
+    assert ledger.compiled_count == 9 * (0x100 - 0x20)
 
 
 def test_texts_of_any_length_are_encoded_alike() -> None:

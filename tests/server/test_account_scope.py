@@ -3,6 +3,7 @@
 from msgspec.msgpack import encode
 
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT
 from raftpay.protocol import Operations
 from raftpay.server.account_scope import scope_violation
 from raftpay.server.requests import check_create_accounts, check_create_transfers
@@ -30,6 +31,11 @@ def test_an_account_that_could_make_money_is_not_opened() -> None:
         Account("shop:mint", "EUR", flags=LIMITED, overdraft_limit=1),
     ):
         assert "'shop:mint' could be overdrawn" in complaint_about_opening(till, mint)
+
+
+def test_the_accounts_of_raftpay_pay_are_opened_only_as_that_command_opens_them() -> None:
+    assert not complaint_about_opening(Account(FILES_ACCOUNT, "XXX"), Account("shop:till", "EUR", flags=LIMITED))
+    assert "uses 'raftpay:files'" in complaint_about_opening(Account(FILES_ACCOUNT, "XXX", metadata={"k": "v"}))
 
 
 def test_no_transfer_closes_or_measures_the_account_of_somebody_else() -> None:

@@ -19,6 +19,7 @@ from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.account_listing import AccountLister
 from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
 from raftpay.ledger.query.id_order import IdOrder
+from raftpay.ledger.query.receipts import stored_receipts
 from raftpay.ledger.query.report_queries import PartialSum, value_page
 from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader, related_ids
 from raftpay.ledger.records import (
@@ -39,7 +40,7 @@ from raftpay.ledger.records import (
     TransferRecord,
 )
 from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, ValueQuery
-from raftpay.ledger.results import Refusal
+from raftpay.ledger.results import Receipt, Refusal
 from raftpay.ledger.row import NOTE, PENDING, VOID, LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed_history import AccountRow, AccountRows, BalancedRow, RowQuery
@@ -275,6 +276,9 @@ class Queries:
             if record := transaction_of(note.ledger_row, legs, [*records.values()], prefix):
                 found[record.id] = keep(replace(record, legs=[leg for leg in record.legs if not leg.is_successor]))
         return list(map(found.get, ids))
+
+    def receipts(self, ids: Sequence[str], prefix: str) -> Slices[dict[str, Receipt]]:
+        return stored_receipts(self._history, self._tables.accounts.ids, ids, prefix)
 
     def audit_subjects(self, ids: Sequence[str], prefix: str = "") -> Slices[list[AuditSubject | None]]:
         """Return the subject of the audit row with each id, or None if there is no such row or it has only text.

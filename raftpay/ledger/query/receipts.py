@@ -1,0 +1,49 @@
+"""Rebuilds the receipts of stored transactions from their rows, for the replies to retries.
+
+It builds no TransferRecord, because decoding the metadata and finding the status of each leg would be most of the work.
+"""
+
+from collections.abc import Sequence
+
+from raftpay.ledger.query.history import RowHistory
+from raftpay.ledger.results import AccountBalances, MovedLeg, Receipt
+from raftpay.ledger.row import NOTE, LedgerRow
+from raftpay.ledger.rules.permissions import is_in_prefix
+from raftpay.ledger.sealed_history import BalancedRow
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.system_rows import is_successor
+
+
+def stored_receipts(
+    history: RowHistory, account_ids: Sequence[str], ids: Sequence[str], prefix: str
+) -> Slices[dict[str, Receipt]]:
+    """Return the receipts of those transactions among `ids` that exist and touch an account that has the `prefix`.
+
+    Each has only the legs that touch such an account, and only the balances of such accounts.
+    """
+    spans, found = list[tuple[str, int, int, int]](), dict[str, Receipt]()
+
+    def take(row: LedgerRow) -> None:
+        if row.flags == NOTE:
+            spans.append((row.id, row.timestamp, row.link, row.row))
+
+    yield from history.visit(ids, take)
+    for id_, timestamp, first, last in spans:
+        yield
+        receipt = _receipt_of((yield from history.balanced_rows(first, last)), timestamp, account_ids, prefix)
+        if receipt.balances:
+            found[id_] = receipt
+    return found
+
+
+def _receipt_of(rows: Sequence[BalancedRow], timestamp: int, account_ids: Sequence[str], prefix: str) -> Receipt:
+    legs, balances = list[MovedLeg](), dict[str, AccountBalances]()
+    for balanced in rows:
+        row = balanced.ledger_row
+        debit, credit = account_ids[row.debit], account_ids[row.credit]
+        for account_id, after in ((debit, balanced.debit), (credit, balanced.credit)):
+            if not prefix or is_in_prefix(account_id, prefix):
+                balances[account_id] = AccountBalances(account_id, *after)
+        if (debit in balances or credit in balances) and not is_successor(row.flags):
+            legs.append(MovedLeg(row.id, debit, credit, row.amount))
+    return Receipt(timestamp, tuple(legs), tuple(balances.values()))
