@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from raftpay import new_id
+from raftpay.addresses import split_address
 from raftpay.admin import certificates
 from raftpay.client import AsyncClient
 from raftpay.client.ids import new_token
@@ -34,7 +36,8 @@ from raftpay.server.callers import token_hash
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.proposer import CommandProposer
 from raftpay.server.requests import build_command, check_single_request
-from tests.server.cluster import Cluster, run_scenario, until
+from raftpay.wire.tls import client_tls
+from tests.server.cluster import Client, Cluster, run_scenario, until
 from tests.server.test_admin_operations import level, running
 
 pytestmark = pytest.mark.usefixtures("in_process_nodes")
@@ -113,6 +116,33 @@ def test_only_its_own_holds_are_settled_also_under_another_leader(tmp_path: Path
             (till,) = await admin.lookup_accounts([TILL])
             assert till is not None
             assert (till.status, till.debits_pending, till.debits_posted) == ("closed", 3, 1)
+
+    run_scenario(scenario)
+
+
+def test_a_write_that_needs_no_lookup_does_not_overtake_one_that_does(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with with_shop(tmp_path) as ledger:
+            token = await ledger.admin.add_access("shop", Role.PAYER, accounts="shop:")
+            tls, leader = client_tls(ledger.tls / "any", token), await ledger.cluster.leader()
+            address = split_address(leader.node_config.client)
+            shop = Client(*await asyncio.open_connection(*address, ssl=tls.context, server_hostname=tls.name))
+            await shop.call("log_in", token)
+            account = Account("shop:new", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+
+            with shop.held_back():
+                # The target of the void does not exist yet, so the leader looks for it among the queries.
+                numbers = [
+                    shop.send_transfers(hold("first"), settle("first")),
+                    shop.send("create_accounts", msgspec.msgpack.encode([account])),
+                    shop.send_transfers(Transfer("last", TILL, account.id, 1)),
+                ]
+            replies = [await shop.result(number) for number in numbers]
+            shop.writer.transport.abort()
+
+            assert replies == sorted(replies)
+            assert [numbers for _, numbers in replies] == [bytes(2), bytes(1), bytes(1)]
+            assert not leader.service.writes._waiting
 
     run_scenario(scenario)
 
