@@ -123,7 +123,8 @@ class HistoryFetcher:
     def info(self) -> HistoryInfo | None:
         """Return the progress of fetching, or None if this node has all history."""
         archive = self._archive
-        if not archive.is_partial:
+        # The archive changes in another thread, so Raft learns a moment later that it is complete.
+        if not archive.is_partial and not self._raft.history.is_partial:
             return None
         missing = min(len(archive.sealed.missing), archive.segments)
         return HistoryInfo(archive.segments, missing, self._problem, self.applying_waits in self._waiters, self._source)

@@ -202,7 +202,10 @@ def test_the_last_copy_of_history_is_neither_removed_nor_rebuilt(run_cluster):
             await cluster.start(refill.other.name, sizes=SIZES)
             await until(lambda: cluster.nodes[refill.other.name].raft.is_voter)
             await refill.let_wiped_lead()
-            await until(lambda: refill.wiped.raft.applied_index >= refill.wiped.raft.members_index)
+            raft = refill.wiped.raft
+            await until(lambda: raft.history.is_known_partial(refill.other.name))
+            await until(lambda: all(peer.match_index == raft.last_index for peer in raft.peers()))
+            await until(lambda: raft.applied_index >= raft.members_index)
 
             with pytest.raises(MembershipError, match="last copy of some history"):
                 await refill.wiped.raft.remove_member(last.name)
