@@ -323,6 +323,8 @@ def test_a_node_follows_a_moved_backup_and_removes_a_key_that_a_kill_has_left(ba
     async def scenario() -> None:
         async with running(config, "n1") as (cluster, _):
             await until(lambda: f"write its URL into the file {HISTORY_SOURCE_NAME}" in problems(cluster))
+            (data / HISTORY_SOURCE_NAME).write_bytes(b"s3://[\xff")
+            await until(lambda: "expected file:///FOLDER" in problems(cluster))
             (data / HISTORY_SOURCE_NAME).write_text(moved.as_uri())
             await until(lambda: f"into this node's data directory, as {HISTORY_KEY_NAME}" in problems(cluster))
             shutil.copy(backup.folder / "identity", data / HISTORY_KEY_NAME)

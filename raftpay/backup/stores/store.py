@@ -342,7 +342,10 @@ def _keys(top: str, below: str) -> Iterator[str]:
 
 def open_store(url: str) -> ObjectStore:
     """Open the store at a URL such as file:///mnt/backup or s3://bucket/prefix. Raises ConfigError."""
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        parts = urlsplit("")  # This is refused below.
     if parts.scheme == "s3" and parts.netloc:
         from raftpay.backup.stores.s3 import S3Requests, endpoint_host  # noqa: PLC0415 - obstore is needed only for S3
 
