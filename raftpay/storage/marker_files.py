@@ -153,7 +153,7 @@ def has_history_source(disk: Disk) -> bool:
 def read_history_source(disk: Disk) -> str:
     """Return the URL of the backup that has the missing history, or "" if none is recorded."""
     found = read_whole(disk, HISTORY_SOURCE_NAME) if disk.exists(HISTORY_SOURCE_NAME) else b""
-    return found.decode(errors="replace").strip()
+    return found.decode("utf-8-sig", errors="replace").strip()
 
 
 def read_history_key(disk: Disk) -> bytes:

@@ -3,12 +3,22 @@
 import random
 from collections import defaultdict
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
 from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.errors import StorageError
-from raftpay.lab.sim.backup_scenario import BLOCKS, HEALTHY_WEIGHT, HISTORY, LEASES, SNAPSHOTS, STATES, BackupScenario
+from raftpay.lab.sim.backup_scenario import (
+    BLOCKS,
+    HEALTHY_WEIGHT,
+    HISTORY,
+    LEASES,
+    SNAPSHOTS,
+    STATES,
+    BackupScenario,
+    draw_scenario,
+)
 from raftpay.lab.sim.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
 from raftpay.lab.sim.runtime import SimScheduler
 from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
@@ -34,8 +44,9 @@ def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(sim
 
 def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simulator) -> None:
     lines: list[str] = []
+    scenario = replace(draw_scenario(seed := 183473070117), is_lazy=False)
 
-    outcome = simulate(SimPlan(183473070117, requests=50, only=()), lines.append)
+    outcome = simulate(SimPlan(seed, requests=50, only=(), scenario=scenario), lines.append)
 
     assert (outcome.violation, outcome.what) == ("", "")
     assert any("the operator undeletes" in line for line in lines)
