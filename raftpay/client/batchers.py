@@ -250,6 +250,10 @@ class Batcher(ABC, Generic[ResultsT]):
         self._waiting_events += batch.count
         return call
 
+    @property
+    def has_calls(self) -> bool:
+        return bool(self._calls)
+
     def is_in_flight(self, ids: list[str]) -> bool:
         """Return whether any of these ids is in an unfinished request that may already have taken effect."""
         in_flight = list(self._in_flight)  # Copy the dict, because the blocking client calls this from another thread.

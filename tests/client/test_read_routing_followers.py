@@ -5,9 +5,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftpay import AsyncClient, NotCommitted, Rejected
+from raftpay import AsyncClient, NotCommitted, Rejected, Transfer
 from raftpay.client import MemberInfo, MemberList
 from raftpay.client.core import QUERIES_IN_FLIGHT_MAX
+from raftpay.client.read_routing import REPLIES_PER_TURN
 from tests.client.clock import run_unhurried
 from tests.client.peer import hang_up_before, peers, refuse, stay_silent
 
@@ -141,3 +142,30 @@ def test_concurrent_queries_leave_in_one_write():
             assert [data.count(b"balance_at") for data in writes[:2]] == [1, 9]
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize("is_paid", [True, False])
+def test_the_reply_to_a_write_overtakes_those_to_queries_which_arrive_all_the_same(is_paid):
+    async def test():
+        async with cluster() as (nodes, client):
+            for node in nodes:
+                node.usual = stay_silent
+            ended = []
+            payment = asyncio.create_task(client.create_transfer(Transfer("t", "a", "b", 1)))
+            queries = [asyncio.create_task(client.balance_at("a", 1)) for _ in range(60)]
+            for task in (payment, *queries):
+                task.add_done_callback(ended.append)
+            for node, count in zip(nodes, (1, 30, 30), strict=True):
+                await node.wait_for_requests(count)
+
+            for arrival in (*nodes[1].arrivals, *nodes[2].arrivals):
+                arrival.answer_with(None)
+            await asyncio.wait(queries, return_when=asyncio.FIRST_COMPLETED)
+            if is_paid:
+                nodes[0].arrivals[0].answer_with((1, bytes(1)))
+                await payment
+                assert ended.index(payment) <= 10 * REPLIES_PER_TURN
+            assert await asyncio.gather(*queries) == [None] * 60
+            payment.cancel()
+
+    run_unhurried(test())
