@@ -1,13 +1,16 @@
 """What stops a node's process, and what does not."""
 
 import asyncio
+import os
+import re
 import resource
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from raftpay.server.process import _note_bug, notify_systemd_started
+from raftpay.server.process import TIME_SLICE_NS, _note_bug, notify_systemd_started, shorten_time_slice
 from raftpay.wire.limits import raise_file_limit
 from tests.server.cluster import run_scenario, until
 
@@ -63,3 +66,21 @@ def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
             assert heard == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]
 
         run_scenario(scenario)
+
+
+def test_a_short_time_slice_is_asked_for_without_changing_the_niceness():
+    def in_thread():
+        os.setpriority(os.PRIO_PROCESS, 0, niceness := min(19, os.getpriority(os.PRIO_PROCESS, 0) + 1))
+        shorten_time_slice()
+        assert os.getpriority(os.PRIO_PROCESS, 0) == niceness
+        return Path("/proc/thread-self/sched").read_text().split()
+
+    if not Path("/proc/thread-self/sched").exists() or [*map(int, re.findall(r"\d+", os.uname().release)[:2])] < [
+        6,
+        12,
+    ]:
+        pytest.skip("only Linux 6.12 and later lets a thread choose its time slice")
+    with ThreadPoolExecutor(1) as thread:
+        words = thread.submit(in_thread).result()
+
+    assert int(words[words.index("se.slice") + 2]) == TIME_SLICE_NS
