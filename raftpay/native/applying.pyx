@@ -92,6 +92,7 @@ cdef enum:
     CREATE_TRANSACTIONS = 6
     TRANSACTION = 5
     CHECKPOINT_ROWS = 32
+    LOOKUPS_PER_PROGRESS = 512
     NANOSECONDS = 1000000000
     # Memory is prefetched this many transfers ahead.
     AHEAD = 12

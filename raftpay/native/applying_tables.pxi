@@ -362,11 +362,11 @@ cdef class Deadlines:
         cdef Deadline *found = self.earliest()
         return None if found == NULL else (found.at, found.slot)
 
-    def due(self, int64 time):
+    def due(self, int64 time, size_t start=0, size_t end=4611686018427387904):
         cdef Deadline *heap = self._heap()
-        cdef Py_ssize_t place
+        cdef size_t place
         found = []
-        for place in range(len(self)):
+        for place in range(start, min(end, <size_t>len(self))):
             if heap[place].at <= time and self.is_open(heap[place].slot):
                 found.append((heap[place].at, heap[place].slot))
         return sorted(found)

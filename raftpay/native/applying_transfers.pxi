@@ -61,6 +61,7 @@ cdef class TransferRules(Tables):
     cdef TransferCommand _command
     cdef Rights _rights
     cdef int _version
+    cdef uint64 _lookup_count
     cdef bint _has_one_currency, _uses_cards
     cdef int64 _offset_minutes, _closed
 
@@ -101,6 +102,10 @@ cdef class TransferRules(Tables):
 
     cdef inline bint _find_stored(self, uint64 fingerprint, Text id_, Row *row) except -1:
         """Read the row with this id into `row`, like RowStore.find. Return False if there is none."""
+        # Each transfer comes here, and one with much metadata takes long enough to delay heartbeats.
+        self._lookup_count += 1
+        if not self._lookup_count % LOOKUPS_PER_PROGRESS:
+            self._tables.report_progress()
         if self._find(fingerprint, self._command.span(id_), row):
             return True
         return bool(self._prefetched) and self._find_prefetched(id_, row)

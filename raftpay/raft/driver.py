@@ -39,6 +39,7 @@ class Driver:
     ) -> None:
         self._engine, self._journal, self._on_tick, self._on_fsync = engine, journal, on_tick, on_fsync
         self._sync_begun_s = 0.0
+        self._ticked_s = now()
         self._loop = asyncio.get_running_loop()
         # This future completes with the error when the engine has stopped itself.
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
@@ -91,6 +92,8 @@ class Driver:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self._engine.options.heartbeat_s / 4, self._tick)
+        # The event loop reads its sockets between any two ticks, but it may have been blocked since.
+        self._engine.elections.read_until_s, self._ticked_s = self._ticked_s, now()
         self._step(is_timer=True)
 
     def _step(self, *, is_timer: bool = False) -> None:

@@ -22,8 +22,8 @@ from raftpay.raft.timing import now
 
 # A learner campaigns only after it has refused this many pre-votes, so that the voters can try to get elected first.
 REFUSALS_MIN: Final = 4
-# While a leader says that it is busy, its followers wait this many extra election timeouts before they campaign. The
-# busy leader itself waits this many times longer for a majority's replies before it steps down.
+# A leader of release 0.4.0 marks its heartbeats as busy before long work, during which it sends none. Its followers
+# then wait this many extra election timeouts before they campaign.
 BUSY_TIMEOUT_FACTOR: Final = 4
 _TIMED_OUT: Final = "its election timeout ran out"
 
@@ -49,6 +49,8 @@ class Elections:
         self._events = events
         # Why this node will campaign next. This is only logged.
         self._reason = _TIMED_OUT
+        # The event loop has read the messages that arrived before this time. The driver advances it at each tick.
+        self.read_until_s = float("inf")
         # The current term if its leader said in its last heartbeat that it is busy, else None.
         self._busy_term: int | None = None
         # This node campaigns at this time unless it hears from a leader first. A node that has just started also waits
@@ -71,7 +73,15 @@ class Elections:
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
         self.deadline_s = now() + timeout_s + self._grace_s
 
-    # ---- a busy leader must not cause an election, because a new leader would have the same work to do
+    # ---- long work must not cause an election, because a new leader would have the same work to do
+
+    def listened_until_s(self) -> float:
+        """Return the time up to which a peer's silence counts: now, unless the event loop has just been blocked.
+
+        A peer's messages may then be waiting unread, so its silence proves nothing.
+        """
+        now_s = now()
+        return self.read_until_s if now_s - self.read_until_s > self._timeouts.heartbeat_s else now_s
 
     @property
     def _grace_s(self) -> float:
@@ -175,7 +185,7 @@ class Elections:
 
     def tick(self) -> Outgoing:
         """Start a pre-vote if no leader has been heard for a whole election timeout."""
-        if self._state.role == LEADER or self.deadline_s >= now():
+        if self._state.role == LEADER or self.deadline_s >= self.listened_until_s():
             return []
         # Clients must not be redirected to a leader that may be gone.
         self._state.forget_leader()
@@ -238,7 +248,7 @@ class Elections:
 
     def _has_leader(self) -> bool:
         """Return whether this node has recently heard a leader, or leads itself and is answered by a majority."""
-        horizon_s = now() - self._timeouts.election_timeout_min_s - self._grace_s
+        horizon_s = self.listened_until_s() - self._timeouts.election_timeout_min_s - self._grace_s
         is_leading = self._state.role == LEADER and self._membership.is_majority(self._state.heard_since(horizon_s))
         return is_leading or self._leader_contact_s > horizon_s
 

@@ -18,7 +18,7 @@ from raftpay.errors import EngineStoppedError, NotLeaderError
 from raftpay.raft.applier import Applier, ProposalDone
 from raftpay.raft.bootstrap import Bootstrapper
 from raftpay.raft.cross_checks import CrossChecks
-from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR, Elections
+from raftpay.raft.elections import Elections
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.full_disks import FullDisks
 from raftpay.raft.host import RaftHost
@@ -118,6 +118,7 @@ class Engine:
         self.leader_commit_index: int | None = None
         # When this node, as leader, sends its next heartbeats.
         self._heartbeat_due_s = 0.0
+        # When this node last sent heartbeats or a sign of life from within long work.
         self._kept_alive_s = float("-inf")
         if snapshots is not None and snapshots.index > 0:
             # Everything in the snapshot is committed and applied already.
@@ -274,9 +275,9 @@ class Engine:
 
     def _tick_as_leader(self) -> None:
         self._commit()
-        # A busy leader waits longer for a majority, because it has not read their replies and they are busy too.
-        factor = BUSY_TIMEOUT_FACTOR if self._is_busy else 1
-        self.state.tick_as_leader(fallback_timeout_s=factor * 2 * self.timeouts.election_timeout_max_s)
+        # After long work, the followers' replies may be waiting unread.
+        unread_s = max(0.0, now() - self.elections.listened_until_s())
+        self.state.tick_as_leader(fallback_timeout_s=2 * self.timeouts.election_timeout_max_s + unread_s)
         if self.state.role != LEADER:
             self._events.note("steps_down", "steps down, because no majority answers")
         self.applier.advance()
@@ -284,22 +285,16 @@ class Engine:
             self._broadcast()
         self.changes.tick()
 
-    @property
-    def _is_busy(self) -> bool:
-        """Return whether this leader has recently done long blocking work, so that more may follow."""
-        return now() - self._kept_alive_s < BUSY_TIMEOUT_FACTOR * self.timeouts.election_timeout_max_s
-
-    def keep_alive(self, *, expects_work: bool = False) -> None:
-        """Send overdue heartbeats or replies during slow work. It is safe to call while an entry is being applied.
-
-        Set `expects_work` before slow work that cannot call this method. A leader then announces that it is busy.
-        """
+    def keep_alive(self) -> None:
+        """Send overdue heartbeats or replies during slow work. It is safe to call while an entry is being applied."""
+        if (now_s := now()) <= self._kept_alive_s + self.timeouts.heartbeat_s:
+            return
         if self.state.role != LEADER:
-            if now() > self._kept_alive_s + self.timeouts.heartbeat_s and (replies := self.elections.working()):
-                self._kept_alive_s = now()
+            if replies := self.elections.working():
+                self._kept_alive_s = now_s
                 self._send_all(replies)
-        elif expects_work or now() > max(self._heartbeat_due_s, self._kept_alive_s) + self.timeouts.heartbeat_s:
-            self._kept_alive_s = now()
+        elif now_s > self._heartbeat_due_s:
+            self._kept_alive_s = now_s
             self._send_heartbeats(self.replication.connected())
 
     def advance(self) -> None:
@@ -514,8 +509,7 @@ class Engine:
                 self.snapshots.compaction.offer_to(peer, self.term, self._send)
 
     def _send_heartbeats(self, peers: Iterable[str]) -> None:
-        heartbeat = self.replication.heartbeat(self.cross_checks.to_followers(), is_busy=self._is_busy)
-        self.elections.note_busy(is_busy=heartbeat.is_busy)
+        heartbeat = self.replication.heartbeat(self.cross_checks.to_followers())
         for peer in peers:
             if self.gate.was_used:
                 self._send(peer, Applied(self.applied_index))

@@ -157,7 +157,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
-    # True if slow work is blocking the leader's event loop, so that its next heartbeat may be late.
+    # A leader of release 0.4.0 sets this if its next heartbeat may be late because of slow work. Later ones never do.
     is_busy: bool = False
 
 

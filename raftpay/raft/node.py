@@ -461,10 +461,10 @@ class RaftNode:
         """Let this leader apply the committed entries up to `index`, which were waiting for the synchronous backup."""
         self._driver.call(self._engine.release, index)
 
-    def keep_alive(self, *, expects_work: bool = False) -> None:
+    def keep_alive(self) -> None:
         """Send overdue heartbeats. Call this during work that blocks the event loop, to prevent an election."""
         if not self.failure.done():
-            self._engine.keep_alive(expects_work=expects_work)
+            self._engine.keep_alive()
 
     def cannot_serve(self, why: str) -> None:
         """Ask another node to take over as leader, unless one was asked a moment ago."""

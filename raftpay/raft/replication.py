@@ -173,11 +173,11 @@ class Replication:
         """Return the followers to which this node has an open connection."""
         return [peer for peer in self.followers if peer in self._state.reached]
 
-    def heartbeat(self, note: LeaderCrossCheck, *, is_busy: bool) -> Heartbeat:
+    def heartbeat(self, note: LeaderCrossCheck) -> Heartbeat:
         state, sent_us = self._state, int(now() * 1e6)
         held_index = min(state.commit_index, self._log.journal.synced_index)
         round_trip_us = self._membership.timeouts.round_trip_us
-        return Heartbeat(state.term, state.commit_index, self.round, sent_us, note, round_trip_us, held_index, is_busy)
+        return Heartbeat(state.term, state.commit_index, self.round, sent_us, note, round_trip_us, held_index)
 
     def answered(self, peer: str, reply: AppendReply) -> Outgoing:
         """Handle a follower's reply from the current term, and return the messages that now fit into its window."""

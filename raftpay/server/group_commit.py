@@ -17,8 +17,10 @@ from raftpay.server.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, UN
 from raftpay.server.expiry_sweeper import ExpirySweeper
 from raftpay.server.history_gate import HistoryGate
 from raftpay.server.lifecycle import Lifecycle
+from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.proposer import CommandProposer
 from raftpay.server.protection import HostPort
+from raftpay.server.read_ahead import ReadAhead
 from raftpay.server.requests import CheckedRequest, with_caller
 from raftpay.server.write_queue import QueuedWrite, WriteQueue, WriteThrottle
 
@@ -90,7 +92,14 @@ class GroupCommit:
     """Queues the writes of all clients, and forms batches of them whenever the log has room for another command."""
 
     def __init__(
-        self, config: ClusterConfig, replica: Replica, refusals: RefusalSender, lifecycle: Lifecycle, host: HostPort
+        self,
+        config: ClusterConfig,
+        replica: Replica,
+        refusals: RefusalSender,
+        lifecycle: Lifecycle,
+        host: HostPort,
+        *,
+        priority: PaymentPriority,
     ) -> None:
         self._events_max, self._limits = config.commit.command_events_max, config.limits
         self._raft, self._machine, self._lifecycle = replica.raft, replica.machine, lifecycle
@@ -119,6 +128,8 @@ class GroupCommit:
         self._is_closed = False
         self._drained: asyncio.Future[None] | None = None
         self._history_gate = HistoryGate(replica, config.limits, self._enqueue)
+        self._priority = priority
+        self._read_ahead = ReadAhead(replica, config.limits, priority, self._queue.small_events_max, self._admit)
         self._raft.on_role_change.append(self._on_role_change)
         replica.sealer.on_behind.append(self._pause)
 
@@ -153,6 +164,10 @@ class GroupCommit:
 
         With `is_single`, which is for an operator's action, the answer is [timestamp, result].
         """
+        self._priority.note_write(call, is_small=request.weight <= self._queue.small_events_max)
+        self._read_ahead.submit(call, request, is_single=is_single)
+
+    def _admit(self, call: Call, request: CheckedRequest, is_single: bool) -> None:
         if self._history_gate.is_needed:
             self._history_gate.submit(call, request, is_single=is_single)
         else:
@@ -259,8 +274,13 @@ class GroupCommit:
 
     def _on_role_change(self, _role: str) -> None:
         self.sweeper.cancel()
-        self._history_gate.refuse_all(UNAVAILABLE, "the leader has changed; nothing was written, try again")
+        self._refuse_held("the leader has changed; nothing was written, try again")
         self._flush()
+
+    def _refuse_held(self, message: str) -> None:
+        """Refuse the writes that have not reached the queue yet."""
+        self._read_ahead.refuse_all(UNAVAILABLE, message)
+        self._history_gate.refuse_all(UNAVAILABLE, message)
 
     def _on_throttle_timer(self) -> None:
         self._throttle_timer = None
@@ -281,7 +301,7 @@ class GroupCommit:
     def close(self) -> None:
         """Refuse new requests from now on. Requests that were already accepted are still processed."""
         self._is_closed = True
-        self._history_gate.refuse_all(UNAVAILABLE, STOPPING)
+        self._refuse_held(STOPPING)
         self.sweeper.close()
 
     async def drain(self, timeout_s: float) -> bool:
@@ -299,7 +319,7 @@ class GroupCommit:
         """Cancel all timers, and refuse every call that has no answer yet."""
         self.sweeper.cancel()
         self.deadlines.cancel()
-        self._history_gate.refuse_all(UNAVAILABLE, STOPPING)
+        self._refuse_held(STOPPING)
         for timer in (self._pause_timer, self._throttle_timer):
             if timer is not None:
                 timer.cancel()

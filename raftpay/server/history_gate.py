@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -21,15 +21,24 @@ from raftpay.config import LimitsConfig
 from raftpay.errors import HistoryMissingError, StorageError
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import DiskJob, HistoryWait, Slices
+from raftpay.ledger.types import Command
 from raftpay.replica.replica import Replica
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection
 from raftpay.server.requests import CheckedRequest, build_command, with_caller
+
+if TYPE_CHECKING:
+    from raftpay.native.applying import TransferCommand
 
 # A write waits for history at most this long, and at most half of `request_timeout_s`.
 HOLD_S: Final = 2.0
 # A write waits at most this long behind other writes of its connection that wait for history.
 BEHIND_S: Final = 0.1
 _DONE: Final = object()
+
+
+def command_of(call: Call, request: CheckedRequest) -> "Command | TransferCommand":
+    """Return a command with only this request and an arbitrary time, to find out which rows it needs."""
+    return read_command(build_command(1, [replace(with_caller(request, call.caller.recorded_name), encoded_at=None)]))
 
 
 @dataclass(slots=True, eq=False)
@@ -102,8 +111,7 @@ class HistoryGate:
         """Pass or refuse the first of the writes and return True, or return False if `_advance` is called later."""
         write = writes[0]
         if write.steps is None:
-            request = replace(with_caller(write.request, write.call.caller.recorded_name), encoded_at=None)
-            write.steps = self._replica.ledger.rehearse(read_command(build_command(1, [request])))
+            write.steps = self._replica.ledger.rehearse(command_of(write.call, write.request))
         try:
             step = next(write.steps, _DONE)
         except HistoryMissingError as error:

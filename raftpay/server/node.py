@@ -134,7 +134,11 @@ class Node:
         )
         self.service = Service(config, name, replica, protection, self)
         self.rpc_server = RpcServer(
-            config.limits, parts.watched(self.service.begin), self._access_list, self.service.tokens.lost_access
+            config.limits,
+            parts.watched(self.service.begin),
+            self._access_list,
+            self.service.tokens.lost_access,
+            self.service.priority,
         )
         self._opened = opened.pop_all()
 

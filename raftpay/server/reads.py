@@ -8,8 +8,8 @@ A read that accepts slightly old data is answered at once if the last round bega
 clock measures that age, so time spent suspended counts too.
 
 Queries run in short slices, and callers take turns. Between slices the event loop handles messages, heartbeats and
-payments. The queries of a connection run in order, except that one with long work steps aside (`LongWork`). An
-exception in a query fails only that query.
+payments (payment_priority.py). The queries of a connection run in order, except that one with long work steps aside
+(`LongWork`). An exception in a query fails only that query.
 """
 
 import asyncio
@@ -25,6 +25,7 @@ from raftpay.lease_clock import LeaseClock
 from raftpay.ledger.slices import DiskJob, HistoryWait, LongWork, RunJob
 from raftpay.log import log_line
 from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection, RefusalSender
+from raftpay.server.payment_priority import SLICE_S, PaymentPriority
 from raftpay.wire.fair_share import FairShare
 
 # RaftNode is imported only for type checking, so that the in-memory test ledger needs no server libraries.
@@ -36,8 +37,6 @@ logger = logging.getLogger("raftpay.node")
 # A queued query: (its call, the iterator that computes the answer, whether it may load over LIGHT_ROWS_MAX rows).
 PendingQuery = tuple[Call, Iterator[DiskJob | None], bool]
 
-# Queries give the event loop back after running for this many seconds.
-SLICE_S: Final = 0.002
 _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
 # At most this many of a caller's queries with more than LIGHT_ROWS_MAX rows run at the same time.
@@ -58,8 +57,8 @@ class QueryScheduler:
     `counts` and `sizes` total each caller's unanswered queries. `update_counts` can add queries that wait elsewhere.
     """
 
-    def __init__(self, name: str, run_job: RunJob) -> None:
-        self._name, self._run_job = name, run_job
+    def __init__(self, name: str, run_job: RunJob, priority: PaymentPriority) -> None:
+        self._name, self._run_job, self._priority = name, run_job, priority
         self._loop = asyncio.get_running_loop()
         # The queries of each connection, in order of arrival.
         self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
@@ -125,13 +124,17 @@ class QueryScheduler:
             table.clear()
 
     def _answer_some(self) -> None:
-        end = self._loop.time() + SLICE_S
+        now_s = self._loop.time()
+        end = now_s + self._priority.slice_s
         self.slice_count += 1
         while self._ready:
             connections = self._ready.pop(name := next(iter(self._ready)))
             queue = self._queues[connection := connections.popleft()]
             if connections:
                 self._ready[name] = connections
+            if rest_s := self._priority.rest_s(connection):
+                self._loop.call_later(rest_s, self._make_ready, name, connection)
+                continue
             step = self._run_step(queue[0])
             # While nobody else waits for a turn, go straight on from one light query of the connection to its next.
             while step is _DONE and not self._ready and _are_light(queue, name) and self._loop.time() < end:
@@ -149,7 +152,9 @@ class QueryScheduler:
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
                 self._make_ready(name, connection)
-            if self._loop.time() >= end:
+            begun_s, now_s = now_s, self._loop.time()
+            self._priority.charge(connection, now_s - begun_s)
+            if now_s >= end:
                 break
         self._is_due = bool(self._ready)
         if self._is_due:
@@ -182,7 +187,7 @@ class QueryScheduler:
 
     def _run_long(self, work: LongWork) -> None:
         """Run the queries that wait for this kind of work, for one slice of time or until one needs the disk."""
-        end = self._loop.time() + SLICE_S
+        end = self._loop.time() + self._priority.slice_s
         self.slice_count += 1
         while queue := self._long.get(work):
             step = self._run_step(queue[0])
@@ -234,7 +239,14 @@ class LinearizableReads:
     """
 
     def __init__(
-        self, raft: "RaftNode", refusals: RefusalSender, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
+        self,
+        raft: "RaftNode",
+        refusals: RefusalSender,
+        limits: LimitsConfig,
+        run_job: RunJob,
+        clock: LeaseClock,
+        *,
+        priority: PaymentPriority,
     ) -> None:
         self._raft = raft
         self._refusals = refusals
@@ -253,7 +265,7 @@ class LinearizableReads:
         # that was acknowledged before `_confirmed_s`.
         self._begun_s = self._confirmed_s = float("-inf")
         # The scheduler runs the reads once they are confirmed. A delay there is safe: it only makes an answer newer.
-        self._scheduler = QueryScheduler(refusals.name, run_job)
+        self._scheduler = QueryScheduler(refusals.name, run_job, priority)
         # The number of read barriers so far. Each confirms the leader once for all waiting reads.
         self.round_count = 0
 

@@ -188,8 +188,6 @@ class EpochOperations:
             self._check_may_open()
             count, due = 0, list[str]()
             if not epoch.is_open:
-                # After a long outage a million holds can be due. Counting them may take longer than an election.
-                self._raft.keep_alive(expects_work=True)
                 count, due = self._ledger.first_due(self._raft.cross_checks.time_ns(), _DUE_MAX)
         except (ClockError, NotLeaderError, ProtocolError) as error:
             self._refusals.refuse(call, error)

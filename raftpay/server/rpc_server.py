@@ -23,6 +23,7 @@ from raftpay.server.callers import (
     known_client,
 )
 from raftpay.server.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, Call
+from raftpay.server.payment_priority import REST_S_MAX, PaymentPriority
 from raftpay.server.rpc_calls import BeginRequest, RpcCall, begin_request
 from raftpay.server.slow_clients import CHECK_INTERVAL_S, SlowClientGuard
 from raftpay.wire.fair_share import LoopTimeBudget
@@ -87,6 +88,9 @@ class _Connection(asyncio.Protocol):
         self.last_write: Call | None = None
         # True while reading is paused because the client has just sent a large amount of data.
         self._is_throttled = False
+        # True while a large request waits in favour of payments (payment_priority.py), and when it must begin.
+        self._is_resting = False
+        self._rests_until_s: float | None = None
         # True if `SlowClientGuard` currently tracks an incomplete message of this connection.
         self._is_part_known = False
         # True once nothing more will be read, because the connection is closing or has sent invalid bytes.
@@ -192,10 +196,27 @@ class _Connection(asyncio.Protocol):
             and not self._is_write_paused
         )
 
+    def _may_begin(self) -> bool:
+        """Return whether the first request of the backlog may be started now. A large one may have to wait."""
+        if self._is_resting or not self._has_room():
+            return False
+        size_bytes = _size_of(self._backlog[0])
+        if size_bytes >= _TOGETHER_BYTES and (delay_s := self._server.priority.delay_s(self, size_bytes)):
+            now_s = self._loop.time()
+            self._rests_until_s = self._rests_until_s or now_s + REST_S_MAX
+            if now_s < self._rests_until_s:
+                self._is_resting = True
+                self._loop.call_later(delay_s, self._end_rest)
+        return not self._is_resting
+
+    def _end_rest(self) -> None:
+        self._is_resting = False
+        self._start_requests()
+
     def _start_requests(self) -> None:
         """Start as many received requests as the limits allow, then pause or resume reading accordingly."""
         turns, name, is_new = self._server.turns, self.caller.name, False
-        while not self._is_closing and (self._has_room() if self._backlog else self._unread):
+        while not self._is_closing and (self._may_begin() if self._backlog else self._unread):
             if not turns.try_start(name, self._start_requests):
                 break
             begun_s = self._loop.time()
@@ -203,10 +224,12 @@ class _Connection(asyncio.Protocol):
                 is_new |= self._decode()
             # Short requests that arrived together start together, so they can share a log entry or a read barrier.
             size_bytes = 0
-            while self._backlog and size_bytes < _TOGETHER_BYTES and self._has_room() and not self._is_closing:
+            while self._backlog and size_bytes < _TOGETHER_BYTES and self._may_begin() and not self._is_closing:
                 size_bytes += _size_of(self._backlog[0])
                 self._begin(self._backlog.popleft())
             turns.charge(name, begun_s)
+            if size_bytes >= _TOGETHER_BYTES:
+                self._server.priority.charge(self, self._loop.time() - begun_s)
         part_bytes = self._decoder.part_bytes + len(self._unread)
         if self._backlog:
             # Estimate the backlog's memory. Only its first request can be large: the others arrived in a single read.
@@ -231,7 +254,7 @@ class _Connection(asyncio.Protocol):
             self.hang_up(PROTOCOL, "a response to nothing: clients send requests, [0, id, method, params]")
             return
         self.in_flight += 1
-        self._is_beginning = True
+        self._is_beginning, self._rests_until_s = True, None
         call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
         begin_request(self._server.begin, call, message)
         self._is_beginning = False
@@ -330,8 +353,9 @@ class RpcServer:
         begin: BeginRequest,
         access: Callable[[], Mapping[str, Access]],
         lost_access: Callable[[Caller], str],
+        priority: PaymentPriority,
     ) -> None:
-        self.limits = limits
+        self.limits, self.priority = limits, priority
         self.begin = begin
         self.refused: Counter[str] = Counter()
         self.loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftpay import protocol
-from raftpay.config import MIB, ClusterConfig
+from raftpay.config import KIB, MIB, ClusterConfig
 from raftpay.errors import (
     ClockError,
     CursorLost,
@@ -57,6 +57,7 @@ from raftpay.server.ledger_queries import NO_ACCOUNT as _NONE
 from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.limited_writes import LimitedWrites, screened
+from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.protection import HostPort, Protection
 from raftpay.server.query_replies import strip_lineage, with_lineage
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
@@ -69,6 +70,8 @@ from raftpay.server.write_replies import RecordReturningCall
 
 # The size limit for requests other than batches and lookups. Decoding a larger one could block the event loop.
 REQUEST_BYTES_MAX: Final = MIB
+# Decoding a request of this size can take a few milliseconds.
+_LARGE_BYTES: Final = 64 * KIB
 # An empty lookup asks only whether there is a leader, or whether this node is ready.
 _PROBE: Final = LookupRequest([])
 
@@ -100,10 +103,13 @@ class Service:
         self.lifecycle = Lifecycle(replica, protection, mode, host)
         self.reporter = StatusReporter(config, name, replica, protection, self.lifecycle)
         self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for or mode.refusal)
-        self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle, host)
+        self.priority = PaymentPriority(lambda: raft.last_index)
+        self.group_commit = GroupCommit(config, replica, self._refusals, self.lifecycle, host, priority=self.priority)
         self.tokens = TokenTracker(replica, self.group_commit.proposer.now_ns)
         self.epoch_changer = EpochChanger(replica, self.group_commit)
-        self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
+        self.reads = LinearizableReads(
+            raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock, priority=self.priority
+        )
         # One check of the ledger's state serves all queries that arrive in an iteration of the event loop, and one
         # serves all that run in a slice of time. These say whether the first has passed, and when the second did.
         self._are_reads_admitted, self._checked_slice = False, -1
@@ -145,9 +151,7 @@ class Service:
                 operation in requests.BATCH_CHECKS or entry.is_long or operation.request is LookupRequest
             ):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
-            if call.size_bytes > REQUEST_BYTES_MAX:
-                self._raft.keep_alive(expects_work=True)
-            request = read()
+            request = self._read_large(read) if call.size_bytes > _LARGE_BYTES else read()
             if caller.accounts and isinstance(request, requests.CheckedRequest):
                 request = screened(self._ledger, request, caller.name)
             if caller.accounts and (complaint := scope_violation(operation, entry.uses, request, caller.accounts)):
@@ -158,6 +162,14 @@ class Service:
             entry.handle(self, call, request)
         except (ProtocolError, NotLeaderError, LedgerClosedError, ClockError) as error:
             self._refusals.refuse(call, error)
+
+    def _read_large(self, read: Callable[[], Any]) -> Any:  # Any: the type varies by operation.
+        """Decode a request between heartbeats, because other callers' requests may come before and after it."""
+        self._raft.keep_alive()
+        try:
+            return read()
+        finally:
+            self._raft.keep_alive()
 
     def _loss_message(self, lineage: int) -> str:
         """Return the error message for a client that last saw the ledger before a restore that may have lost data."""

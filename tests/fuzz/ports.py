@@ -135,7 +135,9 @@ class Ports:
         assert leader.process is not None
         self._loop = ConnectedLoop(self._simulation.sockets, "n1:1", rate=1.0, offset_s=0.0)
         self._simulation.schedule.enter(self._loop)
-        self._front = RpcServer(LIMITS, leader.process.node.service.begin, dict, lambda _: "")
+        self._front = RpcServer(
+            LIMITS, leader.process.node.service.begin, dict, lambda _: "", leader.process.node.service.priority
+        )
         self._handshakes = Handshakes(asyncio.Protocol, lambda: tls.accepting_clients)
         self._peers = PeerTransport(
             RaftOptions("n1", CLUSTER, {"n1": "n1:1", "n2": "n2:1"}, tls=tls),

@@ -1,6 +1,8 @@
 """The undo of a chain: whatever its events did is rolled back to the last cell."""
 
 import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
 
 from raftpay.ledger import (
     Account,
@@ -13,6 +15,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.tables.account_histories import CHECKPOINT_ROWS
 from tests.ledger.table_contents import contents
 
@@ -138,6 +141,33 @@ def test_the_expiry_queue_stays_in_proportion_to_what_is_open() -> None:
 
     assert ledger.pending_count == 3
     assert len(ledger._tables.pendings.deadlines) < 1200
+
+
+def test_many_due_holds_are_counted_in_parts(monkeypatch) -> None:
+    monkeypatch.setattr("raftpay.ledger.ledger._DEADLINES_PER_PROGRESS", 4)
+    ledger, reports = ledger_with_some_past(), list[None]()
+    holds = [Transfer(f"h{n}", "b", "a", 0, flags=PENDING, timeout_s=100 - n) for n in range(30)]
+    ledger.apply(Command(1000, [CreateTransfers(holds)]))
+    ledger.on_progress.append(lambda: reports.append(None))
+
+    assert ledger.first_due(90 * SECOND, 3) == (20, ["held", "h29", "h28"])
+    assert len(reports) == 8
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_a_long_command_reports_its_progress_from_within(is_retry: bool) -> None:
+    ledger, reports = ledger_with_some_past(), list[None]()
+    payload = b"\0" + msgpack.encode(
+        Command(1000, [CreateTransfers([Transfer(f"n{n}", "b", "a", 0) for n in range(4096)])])
+    )
+    if is_retry:
+        ledger.apply(read_command(payload))
+        payload = b"\0" + msgpack.encode(replace(msgpack.decode(payload[1:], type=Command), time=10_000))
+    ledger.on_progress.append(lambda: reports.append(None))
+
+    ledger.apply(read_command(payload))
+
+    assert len(reports) >= 4096 // 512
 
 
 def test_what_is_due_is_what_the_next_sweep_releases() -> None:

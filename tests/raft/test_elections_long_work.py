@@ -1,9 +1,10 @@
 """Long work on a node's event loop causes no election, and a leader that is gone is still replaced."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR
-from raftpay.raft.messages import PreVote
+from raftpay.raft.messages import LeaderCrossCheck, PreVote
 from tests.raft.engine_group import Lab
 
 STEP_S = 0.02
@@ -23,63 +24,74 @@ def block(lab: Lab, seconds: float, *blocked: str, progresses: bool = False) -> 
             lab.tick(name)
 
 
-def test_a_leader_stays_through_long_work_but_not_through_a_partition(lab: Lab) -> None:
+def mark_as_busy(lab: Lab, *followers: str) -> None:
+    """They get the heartbeat that n1 would send before long work if it ran release 0.4.0."""
+    heartbeat = lab.members["n1"].engine.replication.heartbeat(LeaderCrossCheck())
+    for name in followers:
+        lab.members[name].engine.receive("n1", replace(heartbeat, is_busy=True))
+
+
+def test_a_leader_that_hangs_in_long_work_is_replaced_in_the_ordinary_time(lab: Lab) -> None:
     leader = lab.elect("n1")
-    term = leader.term
+    timeout_s = leader.options.election_timeout_max_s
 
-    block(lab, 3 * leader.options.election_timeout_max_s, "n1", progresses=True)
-    lab.tick("n1")
-    lab.settle()
-    assert (lab.leader(), leader.term) == ("n1", term)
+    block(lab, 3 * timeout_s, "n1", progresses=True)
+    assert lab.members["n2"].engine.leader == lab.members["n3"].engine.leader == "n1"
 
-    lab.isolate("n1")
-    block(lab, 9 * leader.options.election_timeout_max_s, "n1", progresses=True)
-    lab.tick("n1")
-    assert not leader.is_ready
+    block(lab, timeout_s + 2 * STEP_S, "n1")
+    assert "n1" not in (lab.members["n2"].engine.leader, lab.members["n3"].engine.leader)
 
 
 @pytest.mark.parametrize(("timeouts", "stays"), [(BUSY_TIMEOUT_FACTOR - 0.5, True), (BUSY_TIMEOUT_FACTOR + 3, False)])
-def test_a_leader_that_has_said_it_is_busy_may_be_silent_for_a_while(lab: Lab, timeouts: float, stays: bool) -> None:
+def test_an_old_leader_that_has_said_it_is_busy_may_be_silent_for_a_while(
+    lab: Lab, timeouts: float, stays: bool
+) -> None:
     leader = lab.elect("n1")
-    term = leader.term
 
-    leader.keep_alive(expects_work=True)
+    mark_as_busy(lab, "n2", "n3")
     lab.propose(b"entries come after the heartbeat that has overtaken them")
     block(lab, timeouts * leader.options.election_timeout_max_s, "n1")
-    is_followed = lab.members["n2"].engine.leader == "n1"
-    lab.tick("n1")
-    lab.settle()
 
-    assert is_followed == (lab.members["n2"].engine.term == term) == leader.is_ready == stays
+    assert (lab.members["n2"].engine.leader == "n1") == (lab.members["n2"].engine.term == leader.term) == stays
 
 
-@pytest.mark.parametrize("asked", ["n1", "n2"])
-def test_nobody_helps_a_node_that_has_missed_that_the_leader_is_busy(lab: Lab, asked: str) -> None:
+def test_nobody_helps_a_node_that_has_missed_that_an_old_leader_is_busy(lab: Lab) -> None:
     leader = lab.elect("n1")
-    leader.keep_alive(expects_work=True)
-    lab.deliver("n1", "n2")
+    mark_as_busy(lab, "n2")
     lab.clock.now_s += 2 * leader.options.election_timeout_max_s
 
     request = PreVote(leader.term + 1, leader.last_index, leader.term)
 
-    assert not lab.members[asked].engine.elections.answer_pre_vote(request).granted
+    assert not lab.members["n2"].engine.elections.answer_pre_vote(request).granted
 
 
-def test_a_leader_that_is_no_longer_busy_is_replaced_as_soon_as_ever(lab: Lab) -> None:
+@pytest.mark.parametrize("asked", ["n1", "n2"])
+@pytest.mark.parametrize("was_blocked", [False, True])
+def test_a_node_that_has_not_read_its_messages_helps_no_candidate(lab: Lab, asked: str, was_blocked: bool) -> None:
+    leader, elections = lab.elect("n1"), lab.members[asked].engine.elections
+    if was_blocked:
+        elections.read_until_s = lab.clock.now_s
+    lab.clock.now_s += 2 * leader.options.election_timeout_max_s
+
+    request = PreVote(leader.term + 1, leader.last_index, leader.term)
+
+    assert elections.answer_pre_vote(request).granted != was_blocked
+
+
+def test_an_old_leader_that_is_no_longer_busy_is_replaced_as_soon_as_ever(lab: Lab) -> None:
     leader = lab.elect("n1")
     timeout_s = leader.options.election_timeout_max_s
-    leader.keep_alive(expects_work=True)
-    lab.run_s((BUSY_TIMEOUT_FACTOR + 0.5) * timeout_s)
+    mark_as_busy(lab, "n2", "n3")
+    lab.run_s(2 * leader.options.heartbeat_s)
 
     block(lab, 3 * timeout_s, "n1")
 
     assert lab.members["n2"].engine.term > leader.term
 
 
-def test_a_busy_leader_whose_process_ends_is_replaced_at_once(lab: Lab) -> None:
+def test_an_old_busy_leader_whose_process_ends_is_replaced_at_once(lab: Lab) -> None:
     leader = lab.elect("n1")
-    leader.keep_alive(expects_work=True)
-    lab.settle()
+    mark_as_busy(lab, "n2", "n3")
 
     lab.kill("n1")
     lab.run_s(leader.options.election_timeout_min_s / 2)

@@ -18,6 +18,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.epochs import Epoch
 from raftpay.server.callers import known_client
+from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.reads import HEAVY_MAX, QueryScheduler
 from raftpay.server.requests import ITEMS_MAX, check_create_transactions, check_create_transfers
 from raftpay.server.rpc_calls import RpcCall
@@ -64,7 +65,9 @@ def refunds(name, count, flags=0):
 
 def test_a_full_node_takes_connections_from_the_caller_that_has_most():
     async def scenario():
-        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None, dict, lambda _: "")
+        rpc_server = RpcServer(
+            LimitsConfig(connections_max=6), lambda *_: None, dict, lambda _: "", PaymentPriority(int)
+        )
         for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
             connect(rpc_server, caller)
 
@@ -81,7 +84,7 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
             begun.append(call.caller.name)
             time.sleep(TURN_BUDGET_S)
 
-        rpc_server = RpcServer(LimitsConfig(), begin, dict, lambda _: "")
+        rpc_server = RpcServer(LimitsConfig(), begin, dict, lambda _: "", PaymentPriority(int))
         for caller in [GREEDY] * 5 + [MODEST]:
             connect(rpc_server, caller).data_received(encode_request(1, "status", []))
 
@@ -93,7 +96,7 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
 
 def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
     async def scenario():
-        queries, done, running, most = QueryScheduler("n1", lambda _, then: then()), [], set(), 0
+        queries, done, running, most = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(int)), [], set(), 0
 
         def steps(call):
             nonlocal most

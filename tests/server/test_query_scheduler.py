@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from raftpay.config import LimitsConfig
 from raftpay.ledger.slices import LongWork, as_disk_job
 from raftpay.server.calls import Call
+from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.reads import QueryScheduler
 from raftpay.server.rpc_calls import RpcCall
 from raftpay.server.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
@@ -18,7 +19,7 @@ def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
     """And not for the hundred queries, of a thousand steps each, that one of them has asked before."""
 
     async def scenario() -> None:
-        queries = QueryScheduler("n1", lambda job, then: then())
+        queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
         greedy, modest = Collected(), Collected()
         steps_done = steps_before_modest = 0
 
@@ -52,7 +53,7 @@ def test_a_query_waits_for_one_step_of_each_other_connection() -> None:
 def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
     async def scenario() -> None:
         jobs = []
-        queries = QueryScheduler("n1", lambda job, then: jobs.append((job, then)))
+        queries = QueryScheduler("n1", lambda job, then: jobs.append((job, then)), PaymentPriority(int))
         reader, other = Collected(), Collected()
 
         def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
@@ -77,7 +78,7 @@ def test_a_query_that_waits_for_the_disk_holds_up_only_its_own_connection() -> N
 def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_end() -> None:
     async def scenario() -> None:
         jobs, begun = [], []
-        queries = QueryScheduler("n1", lambda job, then: jobs.append(then))
+        queries = QueryScheduler("n1", lambda job, then: jobs.append(then), PaymentPriority(int))
         client = Collected()
 
         def answer(call: Call, kinds: str) -> Iterator[object]:
@@ -106,7 +107,7 @@ def test_long_work_holds_up_only_work_of_its_kind_and_is_refused_at_the_end() ->
 
 def test_a_query_that_raises_is_the_only_one_refused() -> None:
     async def scenario() -> None:
-        queries = QueryScheduler("n1", lambda job, then: then())
+        queries = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int))
         client = Collected()
 
         def answer(call: Call, reply: int) -> Iterator[None]:
@@ -156,7 +157,9 @@ def test_who_sends_megabytes_is_read_a_part_a_turn_and_a_few_in_each() -> None:
     """uvloop reads eight megabytes of one connection in a row, if it may."""
 
     async def scenario() -> None:
-        rpc_server = RpcServer(LimitsConfig(), lambda call, operation, read: call.answer(None), dict, lambda _: "")
+        rpc_server = RpcServer(
+            LimitsConfig(), lambda call, operation, read: call.answer(None), dict, lambda _: "", PaymentPriority(int)
+        )
         part = encode_request(1, "create_transfers", [bytes(4 * 1024 * 1024)])[:BULK_BYTES]
         lines = [Line() for _ in range(3 * BULK_PER_TURN)]
         for line in lines:

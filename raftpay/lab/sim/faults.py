@@ -49,8 +49,8 @@ KINDS: Final = {
     slow_nodes.KIND: "for seconds a process is starved, or all its links or its disk are slow",
 }
 ROLES: Final = ("leader", "follower", "candidate", "down")
-# In this fraction of pause faults, a leader first warns its followers that it will be busy with long work.
-ANNOUNCED_PAUSES: Final = 0.25
+# In this fraction of pause faults, the process is not stopped but does long work, from which it sends heartbeats.
+WORKING_PAUSES: Final = 0.25
 # These pairs of fault and role cannot occur. For example, a node that is down cannot be paused.
 IMPOSSIBLE: Final = {
     (kind, "down") for kind in ("pause", "stall", "sick", "misdirect", "transfer")
@@ -224,12 +224,13 @@ class FaultInjector:
         member.end(why="killed, to end again within its next start")
         return ending
 
-    def _pause(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+    def _pause(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         process = member.process
         if process is None:
             return self._miss()
-        if process.is_open and rng.random() < ANNOUNCED_PAUSES:
-            process.loop.deliver(partial(process.timing_checker.announce_work, process.raft))
+        if process.is_open and rng.random() < WORKING_PAUSES:
+            process.loop.deliver(slow_nodes.work, process.loop, process.raft.keep_alive, min(fault.lasts_s, 2.0))
+            return None
         if (kind := member.world.site.suspend) is not None:
             return process.loop.suspend(stops_boot_clock=kind is SuspendKind.VM_PAUSE)
         process.loop.pause()

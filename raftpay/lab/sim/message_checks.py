@@ -3,8 +3,8 @@
 `TimingChecker` checks two rules by a node's own clock. Breaking them costs availability, but loses no entries:
 1. A node that has heard from its leader within the minimum election timeout grants no pre-vote (Raft thesis 9.6),
    unless the leader closed the connection. So no node deposes a leader that others still hear.
-2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). It may wait several times
-   as long if it has just warned its followers that it will be busy.
+2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). If its event loop was
+   blocked, it may first read the replies that have arrived meanwhile.
 
 `MessageChecker` checks two rules over the whole run:
 1. A node never reuses the number of a read-index request, even after a restart. Otherwise an old reply could be
@@ -19,7 +19,6 @@ from typing import Final
 
 from raftpay.lab.sim.invariants import CheckedProcess
 from raftpay.lab.sim.trace import SimTrace
-from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -47,14 +46,16 @@ class TimingChecker:
 
     def __init__(self, options: RaftOptions, trace: SimTrace, clock: Callable[[], float]) -> None:
         self._options, self._trace, self._clock = options, trace, clock
-        self._leader_s = self._busy_until_s = float("-inf")
+        self._leader_s = float("-inf")
         # The time at which each peer last answered this leader. A new voter counts as having just answered.
         self._answered_s: dict[str, float] = {}
         self._term, self._members_index = 0, -1
         self._voters: frozenset[str] = frozenset()
         # The time at which a majority last answered, or None if it has to be recomputed after a new answer.
         self._majority_s: float | None = None
-        self._lonely_since_s: float | None = None
+        # When this leader was seen without a majority. These times are more than half of STEP_DOWN_SLACK_S apart, so
+        # that it has ticked between any two of them.
+        self._lonely_s: list[float] = []
 
     def received(self, raft: RaftNode, message: Message) -> None:
         """Record when the node hears from its leader. Call this before the node handles the message."""
@@ -71,12 +72,6 @@ class TimingChecker:
         """Record that a peer closed its connection. If it was the leader, this node may now grant pre-votes."""
         if peer == raft.leader:
             self._leader_s = float("-inf")
-
-    def announce_work(self, raft: RaftNode) -> None:
-        """Warn the followers that this node will be busy, as the server does before it decodes a very large request."""
-        raft.keep_alive(expects_work=True)
-        if raft.role == "leader":
-            self._busy_until_s = self._clock() + BUSY_TIMEOUT_FACTOR * raft.timeouts.election_timeout_max_s
 
     def sending(self, message: Message) -> None:
         """Check that the node grants no pre-vote while it still hears from its leader."""
@@ -96,12 +91,11 @@ class TimingChecker:
         latest_s = self._majority_s
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
-        factor = BUSY_TIMEOUT_FACTOR if now_s < self._busy_until_s else 1
-        if now_s - latest_s <= factor * 2 * raft.timeouts.election_timeout_max_s:
-            self._lonely_since_s = None
-        elif self._lonely_since_s is None:
-            self._lonely_since_s = now_s
-        elif now_s - self._lonely_since_s > STEP_DOWN_SLACK_S:
+        if now_s - latest_s <= 2 * raft.timeouts.election_timeout_max_s:
+            self._lonely_s.clear()
+        elif not self._lonely_s or now_s - self._lonely_s[-1] > STEP_DOWN_SLACK_S / 2:
+            self._lonely_s.append(now_s)
+        if len(self._lonely_s) > 2:
             raise self._trace.violated(
                 "a leader without a majority steps down",
                 f"{self._options.name} leads in term {raft.term}, {now_s - latest_s:.3f} s after a majority answered",
@@ -119,7 +113,7 @@ class TimingChecker:
         self._answered_s |= dict.fromkeys(others - known, now_s)
         self._term, self._members_index, self._voters = raft.term, raft.members_index, others
         self._majority_s = None
-        self._lonely_since_s = None
+        self._lonely_s.clear()
 
 
 CHECKED_MESSAGES: Final = (ReadIndex, FileChunk)

@@ -18,6 +18,7 @@ KIND: Final = "sick"
 STEP_ASIDE_S: Final = 2.0
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
+WORK_STEP_S: Final = 0.02
 # The least time between two handovers by slow leaders. It is a little below the product's minimum, as clocks drift.
 APART_S: Final = 4.5
 
@@ -38,6 +39,13 @@ def starve(schedule: SimScheduler, loop: NodeLoop, rng: random.Random) -> Callab
 
     stall()
     return cure
+
+
+def work(loop: NodeLoop, keep_alive: Callable[[], None], lasts_s: float) -> None:
+    """Block the running loop as a long command does, which calls `keep_alive` between its steps."""
+    for _ in range(round(lasts_s / WORK_STEP_S)):
+        loop.spend(WORK_STEP_S)
+        keep_alive()
 
 
 def slow_links(network: Network, name: str, others: list[str], rng: random.Random) -> Callable[[], None]:

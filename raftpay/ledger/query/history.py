@@ -138,6 +138,12 @@ class RowHistory:
         self._sealed = sealed
         self._recent = RecentHistory(tables)
         self._prefetched: dict[str, LedgerRow | FailedId] = {}
+        # What `keep_rows` has read: rows and refusals by their ids, and legs by the id of their transaction.
+        self._kept: dict[str, LedgerRow | FailedId] = {}
+        self._kept_legs: dict[str, list[LedgerRow]] = {}
+        # What `targeting` has returned for each of those rows, if anything, and the `end` for which that holds.
+        self._kept_totals: dict[int, TargetTotals | None] = {}
+        self._kept_end = 0
 
     @property
     def sealed(self) -> SealedHistory:
@@ -158,7 +164,7 @@ class RowHistory:
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
             self._clear_prefetched()
         transfers.reversed_amounts.trim_reversed_refunds(transfers.firsts[0])
-        if candidates := (yield from self._sealed.may_contain(ids, segments=transfers.base_segment)):
+        if candidates := (yield from self.sealed_among(ids)):
             yield from self._prefetch_named(candidates, reversed_ids)
         refunded = (
             (yield from self._prefetch_ancestors(refunded_ids, reversed_ids)) if refunded_ids or reversed_ids else []
@@ -180,7 +186,7 @@ class RowHistory:
                 tables.failed_ids[id_] = found.refusal
         for note in filter(None, map(transfers.prefetched.get, dict.fromkeys(reversed_ids))):
             if note.flags == NOTE:
-                legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
+                legs = yield from self._legs_of(note)
                 transfers.prefetched_legs[note.id] = legs
                 transfers.prefetched.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
         if tables.uses_cards:
@@ -214,14 +220,14 @@ class RowHistory:
         So the caller learns from the waits that this yields whether a command needs history that the node lacks.
         """
         transfers = self._tables.transfers
-        ids = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
+        ids = yield from self.sealed_among(ids)
         if not (ids := [*dict.fromkeys([*ids, *refunded_ids, *reversed_ids])]):
             return
         named = {row.id: row for row in filter(None, (yield from self.lookup(ids)))}
         rows, level = [*named.values()], [*filter(None, map(named.get, refunded_ids))]
         for note in filter(None, map(named.get, dict.fromkeys(reversed_ids))):
             if note.flags == NOTE:
-                legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
+                legs = yield from self._legs_of(note)
                 rows, level = rows + legs, level + legs
         rows += (yield from self.last_successors(rows)).values()
         refunded = list[LedgerRow]()
@@ -236,6 +242,34 @@ class RowHistory:
         for row in dict.fromkeys(one.row for one in refunded if one.row in reversals):
             if row not in transfers.reversed_amounts.reversed_refunds:
                 yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
+
+    def sealed_among(self, ids: Sequence[str]) -> Slices[list[str]]:
+        """Return those of the ids that may belong to rows or refusals that have left memory."""
+        kept = [id_ for id_ in ids if id_ in self._kept] if self._kept else []
+        others = [id_ for id_ in ids if id_ not in self._kept] if kept else ids
+        return kept + (yield from self._sealed.may_contain(others, segments=self._tables.transfers.base_segment))
+
+    def keep_rows(self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[None]:
+        """Do what `rehearse` does, but keep the named rows and the legs of reversed transactions for later reads."""
+        self._kept |= yield from self._find_dropped(ids)
+        for note in map(self._kept.get, dict.fromkeys(reversed_ids)):
+            if isinstance(note, LedgerRow) and note.flags == NOTE:
+                self._kept_legs[note.id] = yield from self._legs_of(note)
+                yield
+        kept = chain(self._kept.values(), *self._kept_legs.values())
+        rows = [*{one.row: None for one in kept if isinstance(one, LedgerRow) and not one.flags & (VOID | NOTE)}]
+        end = self._tables.transfers.blocks[0].first
+        totals = yield from self.targeting(rows, end=end)
+        self._kept_totals, self._kept_end = {row: totals.get(row) for row in rows}, end
+        yield from self.rehearse(ids, refunded_ids, reversed_ids)
+
+    def forget_kept_rows(self) -> None:
+        self._kept, self._kept_legs, self._kept_totals = {}, {}, {}
+
+    def _legs_of(self, note: LedgerRow) -> Slices[list[LedgerRow]]:
+        if note.id in self._kept_legs:
+            return self._kept_legs[note.id][:]
+        return (yield from self.rows(RowQuery(note.link, note.row, note.row - note.link)))
 
     def _clear_prefetched(self) -> None:
         tables, transfers = self._tables, self._tables.transfers
@@ -355,7 +389,7 @@ class RowHistory:
 
     def _find_dropped(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         """Look the ids up among the transfers and refused ids that are no longer in memory."""
-        candidates = yield from self._sealed.may_contain(ids, segments=self._tables.transfers.base_segment)
+        candidates = yield from self.sealed_among(ids)
         return (yield from self._find_candidates(candidates)) if candidates else {}
 
     def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
@@ -369,7 +403,9 @@ class RowHistory:
             if id_ in self._prefetched or not any(id_ in table for table in known)
         ]
         first = transfers.blocks[0]
-        sealed = (yield from self._sealed.find(unknown)) if unknown else {}
+        sealed = {id_: self._kept[id_] for id_ in unknown if id_ in self._kept} if self._kept else {}
+        if unknown := [id_ for id_ in unknown if id_ not in sealed] if sealed else unknown:
+            sealed.update((yield from self._sealed.find(unknown)))
         return {
             id_: found
             for id_, found in sealed.items()
@@ -383,7 +419,10 @@ class RowHistory:
 
         Only rows with a number below `end` are counted. By default, `end` is the first row that is still in memory.
         """
-        return self._sealed.targeting(rows, end=end or self._tables.transfers.blocks[0].first)
+        end, kept = end or self._tables.transfers.blocks[0].first, self._kept_totals
+        if kept and end == self._kept_end and all(row in kept for row in rows):
+            return {row: totals for row in rows if (totals := kept[row]) is not None}
+        return (yield from self._sealed.targeting(rows, end=end))
 
     def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
         """Return the range [first, end) of row numbers that may have timestamps between the two times."""

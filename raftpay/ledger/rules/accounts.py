@@ -44,6 +44,7 @@ class AccountOpener:
         tables, results = self._tables, list[int]()
         if not (native.IS_COMPILED and events and (encoded := _try_encode(events))):
             return create_batch(self, events, time)
+        tables.report_progress()
         is_import = bool(events[0].flags & self.imported_flag)
         batch = native.applying.AccountBatch(
             tables.accounts, encoded, time, tables.caller, tables.first_row_of_new_accounts, is_import

@@ -93,9 +93,12 @@ class Deadlines:
             heappop(self._heap)
         return self._heap[0] if self._heap else None
 
-    def due(self, time: int) -> list[tuple[int, int]]:
-        """Return (deadline, hold number) of every open hold that is due at `time`, earliest first."""
-        return sorted(entry for entry in self._heap if entry[0] <= time and self._is_open(entry))
+    def due(self, time: int, start: int = 0, end: int = 1 << 62) -> list[tuple[int, int]]:
+        """Return (deadline, hold number) of the open holds that are due at `time`, earliest first.
+
+        Only the heap's entries from `start` to `end` are examined.
+        """
+        return sorted(entry for entry in self._heap[start:end] if entry[0] <= time and self._is_open(entry))
 
     def drop_ended(self) -> None:
         self._heap = list(filter(self._is_open, self._heap))

@@ -16,7 +16,7 @@ from raftpay.lab.sim.message_checks import STEP_DOWN_SLACK_S, TimingChecker
 from raftpay.lab.sim.node import leader_of
 from raftpay.lab.sim.request_generators import ApplicationGenerator
 from raftpay.lab.sim.simulation import SimPlan, Simulation
-from raftpay.lab.sim.slow_nodes import APART_S, StepAsideChecker
+from raftpay.lab.sim.slow_nodes import APART_S, StepAsideChecker, work
 from raftpay.lab.sim.trace import RunCounts, SimTrace, ViolationError
 from raftpay.lab.sim.volume_faults import NOTICED_S
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
@@ -80,19 +80,19 @@ def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid(
     client_history.check(successor, lost=())
 
 
-@pytest.mark.parametrize("is_announced", [False, True])
-def test_a_leader_that_has_announced_long_work_may_wait_longer_for_a_majority(idle, is_announced):
+def test_a_leader_without_a_majority_may_read_its_messages_after_long_work_before_it_steps_down(idle):
     leader = leader_of(idle.members)
-    process = leader.process
-    if is_announced:
-        process.loop.deliver(process.timing_checker.announce_work, process.raft)
+    process, timeout_s = leader.process, 2 * leader.process.raft.timeouts.election_timeout_max_s
     for other in idle.members:
         if other is not leader:
             other.process.loop.pause()
+    idle._wait(STEP_DOWN_SLACK_S)
+    process.loop.deliver(work, process.loop, process.raft.keep_alive, timeout_s + 0.5)
 
-    idle._wait(2 * process.raft.timeouts.election_timeout_max_s + 3 * STEP_DOWN_SLACK_S)
-
-    assert (process.raft.role == "leader") == is_announced
+    idle._wait(timeout_s + 0.5 + 0.002)
+    assert process.raft.role == "leader"
+    idle._wait(STEP_DOWN_SLACK_S)
+    assert process.raft.role == "follower"
 
 
 def test_a_pre_vote_may_be_granted_exactly_one_timeout_after_the_leader_was_heard(idle):

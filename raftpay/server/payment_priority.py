@@ -1,0 +1,108 @@
+"""Gives payments the event loop before queries and large requests, on leaders and followers alike.
+
+A payment needs the loop several times on its way, and each time it waits for whatever step is running. So while the
+log is growing:
+
+1. Queries run in much shorter slices.
+2. A connection whose step was long rests before its next one, so that a payment waits for one such step and not for
+   several in a row. The costly callers and the payments each get an equal share of the loop's time, however many
+   connections a caller has.
+3. While small writes are arriving, a huge request is not decoded until the previous huge write has its results, and the
+   payments that waited behind that write have had time to pass.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.config import MIB
+from raftpay.server.calls import Call, CallerConnection
+
+# Queries give the event loop back after SLICE_S, or after SHORT_SLICE_S if the log has grown within _PAYING_S.
+SLICE_S: Final = 0.002
+SHORT_SLICE_S: Final = 0.0002
+_PAYING_S: Final = 0.05
+# A step that takes longer than COSTLY_S is followed by a rest, if the log has grown within RECENT_S.
+COSTLY_S: Final = 0.01
+RECENT_S: Final = 2.0
+# A rest is much shorter than the silence after which a client gives up its connection.
+REST_S_MAX: Final = 1.0
+HUGE_BYTES: Final = MIB
+# A huge request checks at this interval whether it may begin. It begins at the second check that allows it.
+_HUGE_INTERVAL_S: Final = 0.02
+
+
+class PaymentPriority:
+    """Decides how long queries may run at once, and which connections must rest.
+
+    `last_index` returns the index of the newest entry in this node's log.
+    """
+
+    def __init__(self, last_index: Callable[[], int]) -> None:
+        self._last_index, self._loop = last_index, asyncio.get_running_loop()
+        # The newest index that was seen, and when it was first seen.
+        self._index, self._grown_s = last_index(), float("-inf")
+        # The time at which each resting connection may go on, and the latest such time for each caller.
+        self._connections: dict[CallerConnection, float] = {}
+        self._callers: dict[str, float] = {}
+        # When the latest small write arrived.
+        self._paid_s = float("-inf")
+        # The latest huge write, until it is seen to have ended, and the time from which the next one may be decoded.
+        self._huge: Call | None = None
+        self._huge_from_s = float("-inf")
+
+    def _has_grown_within(self, seconds: float) -> bool:
+        now_s = self._loop.time()
+        if (index := self._last_index()) != self._index:
+            self._index, self._grown_s = index, now_s
+        return now_s - self._grown_s < seconds
+
+    @property
+    def slice_s(self) -> float:
+        return SHORT_SLICE_S if self._has_grown_within(_PAYING_S) else SLICE_S
+
+    @property
+    def has_payers(self) -> bool:
+        """Return whether this node leads and has recently been sent a small write."""
+        return self._loop.time() - self._paid_s < RECENT_S
+
+    def note_write(self, call: Call, *, is_small: bool) -> None:
+        """Record that a write has been decoded and checked."""
+        if call.size_bytes > HUGE_BYTES:
+            self._huge = call if self.has_payers else None
+        elif is_small:
+            self._paid_s = self._loop.time()
+            self._look_at_huge(self._paid_s)
+
+    def _look_at_huge(self, now_s: float) -> None:
+        if self._huge is not None:
+            self._huge_from_s = now_s + _HUGE_INTERVAL_S
+            self._huge = self._huge if self._huge.is_open else None
+
+    def delay_s(self, connection: CallerConnection, size_bytes: int) -> float:
+        """Return how long a large request of this size must wait before this method is asked again, or 0."""
+        if size_bytes <= HUGE_BYTES:
+            return self.rest_s(connection)
+        self._look_at_huge(now_s := self._loop.time())
+        return max(self.rest_s(connection), self._huge_from_s - now_s)
+
+    def charge(self, connection: CallerConnection, took_s: float) -> None:
+        """Record that a step of this connection's work has just ended, and has taken this long."""
+        if took_s <= COSTLY_S or not self._has_grown_within(RECENT_S):
+            return
+        now_s, name = self._loop.time(), connection.caller.name
+        self._callers = {caller: end_s for caller, end_s in self._callers.items() if end_s > now_s - took_s}
+        # If another connection of the caller was resting, count this step as if it had begun after that rest.
+        start_s = self._callers[name] + took_s if name in self._callers else now_s
+        rest_s = (took_s - COSTLY_S) * (len(self._callers) + (name not in self._callers))
+        self._callers[name] = self._connections[connection] = end_s = min(start_s + rest_s, now_s + REST_S_MAX)
+        self._loop.call_at(end_s, self._end_rest, connection, end_s)
+
+    def _end_rest(self, connection: CallerConnection, end_s: float) -> None:
+        if self._connections.get(connection) == end_s:
+            del self._connections[connection]
+
+    def rest_s(self, connection: CallerConnection) -> float:
+        """Return how long the connection must still rest, which is usually 0."""
+        end_s = self._connections.get(connection)
+        return 0.0 if end_s is None else max(0.0, end_s - self._loop.time())

@@ -1,0 +1,111 @@
+"""While there are payments, the leader reads a large write's sealed rows before the write enters the log."""
+
+from collections import Counter
+
+import pytest
+from msgspec import msgpack
+
+from raftpay.ledger import CreateTransferResult, Transaction, Transfer, TransferFlag
+from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.test_sealing import EXISTS, FAILED, SIZES, pay, results_of, sealed
+
+SMALL_COMMANDS = STEADY + "[commit]\ncommand_events_max = 64\n"
+
+
+def refunds(name, targets):
+    return [Transfer(f"{name}{n}", "", "", 1, flags=TransferFlag.REVERSAL, target_id=f"t{n}") for n in targets]
+
+
+async def with_history(cluster):
+    """Return the leader, a payer's connection, and the ids that are read from disk while a command is prepared."""
+    await cluster.start(sizes=SIZES)
+    payer = await cluster.client(leader := await cluster.leader())
+    await payer.create_accounts("alice", "bob")
+    assert await results_of(payer, Transfer("f", "nobody", "bob", 1)) != [0]
+    await payer.call(
+        "create_transactions", msgpack.encode([Transaction("sale", [Transfer("", "alice", "bob", 1)] * 9)])
+    )
+    await pay(payer, 0, 400)
+    await until(sealed(cluster, 3))
+    await pay(payer, 400, 410, per_request=1)
+    files, late = leader.replica.ledger._sealed, Counter()
+    find = files.find
+
+    def counting(ids):
+        if leader.replica.machine._next is not None:
+            late.update(ids)
+        return find(ids)
+
+    files.find = counting
+    return leader, payer, late
+
+
+@pytest.fixture(autouse=True)
+def payers_stay_recent(monkeypatch):
+    monkeypatch.setattr("raftpay.server.payment_priority.RECENT_S", 1000.0)
+
+
+async def assert_same_ledgers(cluster, leader):
+    await until(lambda: all(node.raft.applied_index == leader.raft.last_index for node in cluster.nodes.values()))
+    assert len({node.replica.ledger.state_digest() for node in cluster.nodes.values()}) == 1
+    assert not leader.replica.ledger._history._kept
+
+
+def test_rows_are_read_ahead_and_the_results_and_order_stay_the_same(run_cluster):
+    async def scenario():
+        async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
+            leader, _, late = await with_history(cluster)
+            client, other = await cluster.client(leader), await cluster.client(leader)
+            retries = [Transfer("t50", "alice", "bob", 1), Transfer("f", "alice", "bob", 1)]
+            with client.held_back():
+                large = client.send_transfers(*refunds("a", range(40)), *retries)
+                behind = client.send_transfers(*refunds("a", [0]))
+            # This one waits for its turn, and its rows may be read before the first one is applied.
+            rival = other.send_transfers(*refunds("b", range(30, 49)))
+
+            (_, first), (_, second) = await client.result(large), await other.result(rival)
+
+            assert list(first[:30] + first[40:] + second[10:]) == [0] * 30 + [EXISTS, FAILED] + [0] * 9
+            assert [(ours == 0) + (theirs == 0) for ours, theirs in zip(first[30:40], second, strict=False)] == [1] * 10
+            assert (await client.result(behind))[1] == bytes([EXISTS])
+            assert not {f"t{n}" for n in range(1, 51)} & late.keys()
+            await assert_same_ledgers(cluster, leader)
+
+    run_scenario(scenario)
+
+
+def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
+    async def scenario():
+        async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
+            leader, payer, late = await with_history(cluster)
+
+            reply = await payer.call("create_transactions", msgpack.encode([Transaction("undo", [], [], {}, "sale")]))
+
+            assert list(reply[1]) == [CreateTransferResult.CREATED]
+            assert "sale" not in late
+            await assert_same_ledgers(cluster, leader)
+
+    run_scenario(scenario)
+
+
+def test_a_payment_passes_a_write_whose_rows_are_being_read_and_a_stop_refuses_that_write(run_cluster):
+    async def scenario():
+        async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
+            leader, payer, _ = await with_history(cluster)
+            client, reading = await cluster.client(leader), []
+
+            def never_ending(_ids):
+                reading.append(None)
+                while True:
+                    yield
+
+            leader.replica.ledger.read_ahead = never_ending
+            large = client.send_transfers(*refunds("a", range(40)))
+            await until(lambda: reading)
+
+            await pay(payer, 410, 411)
+            leader.service.group_commit.close()
+
+            assert (await client.refusal_of(large))[0] == "unavailable"
+
+    run_scenario(scenario)
