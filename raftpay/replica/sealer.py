@@ -11,6 +11,7 @@ from typing import Final
 
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, HistoryMissingError, StorageError
 from raftpay.history.archive import Archive
+from raftpay.history.balance_checksums import BalanceChecksums
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
@@ -47,6 +48,7 @@ class Sealer:
     ) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = self._is_indexing = False
+        self._checksums = BalanceChecksums()
         self._retry_at_s = 0.0
         self._on_dropped = on_dropped
         # Each of these is called with the number of seconds for which writes should pause, so that sealing catches up.
@@ -95,7 +97,7 @@ class Sealer:
     def _steps(self, segment: Segment) -> Steps:
         rows = segment.rows()
         yield
-        yield from self._archive.seal(rows)
+        yield from self._checksums.guard(rows, self._archive.seal(rows))
         # Drop the reference, or the memory of the rows cannot be returned to the system.
         del rows
         self._archive.store.rest()

@@ -263,7 +263,7 @@ def test_segments_with_only_accounts_are_sealed_fetched_and_checked(run_cluster:
 
             archive = leader.replica.archive
             manifests = [header.manifest for header in archive.sealed.headers[:6]]
-            assert [(one.accounts.count >= 4000, one.transfers.count) for one in manifests] == [(True, 0)] * 6
+            assert [(one.accounts.count >= 4000, one.rows.count) for one in manifests] == [(True, 0)] * 6
             assert not any(found.problems for found in check_archive(archive.disk, "test", archive.store))
             assert back.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
             assert len(await statement(await cluster.client(back))) == 100
@@ -332,15 +332,13 @@ class LedgerFixture:
         self.waiting: list[tuple[Steps, StepsDone]] = []
         self.is_put_off = False
         self.rests: list[float] = []
-        self.sealer = Sealer(
-            self.ledger,
-            self.archive,
-            BackgroundWorker(self.disk, self, 1, call_unguarded),
-            lambda: self.now_s,
-            lambda: None,
-        )
+        self.sealer = self.new_sealer()
         self.sealer.on_behind.append(self.rests.append)
         self.apply(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]))
+
+    def new_sealer(self) -> Sealer:
+        background = BackgroundWorker(self.disk, self, 1, call_unguarded)
+        return Sealer(self.ledger, self.archive, background, lambda: self.now_s, lambda: None)
 
     def apply(self, request: CreateAccounts | CreateTransfers) -> None:
         self.ledger.apply(Command(self.time + 1, [request]))
@@ -412,6 +410,21 @@ def test_a_full_disk_puts_sealing_off_and_it_goes_on_when_there_is_room() -> Non
     fixture.now_s += 10.0
     fixture.pay(1)
     assert (fixture.archive.segments, fixture.ledger.segments()) == (3, [])
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize(("column", "bit"), [(0, 0), (1, 17), (2, 47), (3, 62)])
+def test_a_balance_that_is_corrupted_in_memory_is_never_sealed(column: int, bit: int, is_restarted: bool) -> None:
+    fixture = LedgerFixture()
+    fixture.pay(40)
+    if is_restarted:
+        fixture.sealer = fixture.new_sealer()
+
+    fixture.ledger._tables.accounts.balance_columns()[column][1] ^= 1 << bit
+
+    with pytest.raises(CorruptionError, match="debits and the credits" if is_restarted else "balance of 'bob'"):
+        fixture.pay(20)
+    assert fixture.archive.segments == 2
 
 
 def test_a_snapshot_that_takes_the_ledger_past_a_segment_while_it_is_sealed_does_no_harm() -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, StorageError
+from raftpay.history.balance_checksums import CorruptBalanceError
 from raftpay.history.missing import is_partial
 from raftpay.lab.sim import clocks
 from raftpay.lab.sim.backup_scenario import BackupSite
@@ -349,6 +350,9 @@ class SimNode:
             return  # The process has crashed within a write, and `after_iteration` will end it.
         if isinstance(error, DivergedLedgerError) and self.altered_row is not None:
             self.world.invariants.counts.wrong_books += 1
+            self.end(why=f"stops: {error}")
+            return
+        if isinstance(error, CorruptBalanceError) and self.altered_row is not None:
             self.end(why=f"stops: {error}")
             return
         is_of_damage = isinstance(error, CorruptionError) or isinstance(error.__cause__, CorruptionError)
