@@ -18,7 +18,7 @@ uncommitted and is not in memory, no copy can be trusted, and the node stops.
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -40,6 +40,7 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
 from raftpay.storage.journal_format import REBUILD_ADVICE, RECORD_HEADER_BYTES, without_advice
 from raftpay.storage.journal_scrub import ExpectedSegment, SegmentDamage, check_segment
+from raftpay.storage.marker_files import read_scrub_position, save_scrub_position
 from raftpay.storage.segment import segment_name
 from raftpay.storage.snapshots import OpenFile, SnapshotInfo, StateFile
 from raftpay.storage.table_files import TABLES_FOLDER, check_table
@@ -97,19 +98,28 @@ class ScrubItem(Protocol):
         """Repair the file. Return None if that seems to have worked, or else the reason why the repair is pending."""
 
 
-def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[ScrubItem]:
-    """Yield all files to scrub. `segments` limits the history files. A file comes before those derived from it."""
+def items_of(parts: ScrubParts, segments: range | None = None, *, first: int = 0) -> Iterator[ScrubItem]:
+    """Yield all files to scrub. `segments` limits the history files, and those before segment `first` come last.
+
+    If `first` is 0, a file comes before those derived from it.
+    """
     archive, store = parts.archive, parts.snapshots.store
     segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
     snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
     yield from [JournalItem(parts, number) for number in parts.journal.segment_numbers]
     yield from snapshots
     yield from [TableItem(parts, file) for file in parts.snapshots.table_files().values()]
+    yield from _history_items(parts, (number for number in segments if number >= first))
+    yield from [DerivedItem(parts, name) for name in archive.other_derived]
+    yield from _history_items(parts, (number for number in segments if number < first))
+
+
+def _history_items(parts: ScrubParts, segments: Iterable[int]) -> Iterator[ScrubItem]:
+    archive = parts.archive
     for number in segments:
         if number not in archive.sealed.missing:
             yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
         yield from [DerivedItem(parts, name) for name in archive.derived_of(number)]
-    yield from [DerivedItem(parts, name) for name in archive.other_derived]
 
 
 def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
@@ -359,6 +369,8 @@ logger = logging.getLogger("raftpay.node")
 # The first scrub of the disk is delayed this long, because a starting node has enough to read already.
 _FIRST_S: Final = 60.0
 _BETWEEN_S: Final = 1.0
+# A pass over a long history takes days. It saves its position this often, so that a restart does not set it back.
+_SAVE_S: Final = 60.0
 
 
 class Scrubber:
@@ -397,7 +409,7 @@ class Scrubber:
             self._task = self._loop.create_task(self._run(), name="scrub")
 
     def stop(self) -> None:
-        """Stop scrubbing at once. Progress is not saved, so the next start reads everything again."""
+        """Stop scrubbing at once. The next start begins its first pass at the position that was saved last."""
         if self._task is not None:
             self._task.cancel()
         for task in self._checks.values():
@@ -433,10 +445,22 @@ class Scrubber:
     async def _pass(self) -> None:
         background, report = self._parts.background, self.report
         begun, found = background.read_bytes, report.found
-        for item in items_of(self._parts):
+        saved, saved_s, count = read_scrub_position(self._disk), self._loop.time(), self._parts.archive.segments
+        reached = saved
+        for item in items_of(self._parts, first=saved):
+            if isinstance(item, SealedItem):
+                reached = number_in(item.name)
+            if reached != saved and self._loop.time() - saved_s >= _SAVE_S:
+                await self._save_position(reached)
+                saved, saved_s = reached, self._loop.time()
             async with self._lock:
                 await self._check(item)
             self._settle()
+            if isinstance(item, SealedItem) and reached == count - 1:
+                # The indexes come next. If they take longer than the node runs, it must still get to the old segments.
+                reached = 0
+        if saved:
+            await self._save_position(0)
         report.passes += 1
         report.last_pass_bytes = background.read_bytes - begun
         report.last_pass_ended = self._clock_ns()
@@ -448,6 +472,12 @@ class Scrubber:
             damaged=report.found - found,
             not_repaired=len(self._left),
         )
+
+    async def _save_position(self, segment: int) -> None:
+        """Save where a restart goes on. A full disk is ignored, because a restart then only repeats some work."""
+        error = await self._parts.background.finish(save_scrub_position(self._disk, segment))
+        if error is not None and not isinstance(error, DiskFullError):
+            raise error
 
     async def _check(self, item: ScrubItem) -> None:
         if not item.is_current() or await self._read(item) is None:

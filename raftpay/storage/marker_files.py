@@ -15,6 +15,7 @@
 - `history-source` and `history.identity` are left by a lazy restore. They have the URL of the backup from which the
   node fetches its history, and the key that decrypts it. The node removes them when it has all history.
 - `leased-targets` lists the backup targets in which this node might have a lease, one URL per line (failover/fence.py).
+- `scrub-position` has the number of the segment of history that an unfinished scrub has reached.
 """
 
 import logging
@@ -26,8 +27,9 @@ from typing import Final
 
 import msgspec
 
-from raftpay.errors import DiskFullError, DivergedLedgerError
+from raftpay.errors import DiskFullError, DivergedLedgerError, StorageError
 from raftpay.storage.atomic_files import read_whole, run_steps, save_durably, write_file
+from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.journal_format import REBUILD_ADVICE
 
@@ -200,3 +202,18 @@ def _write_leased_targets(disk: Disk, urls: list[str]) -> None:
     # Ignore a full disk, because the node must still start. The other nodes keep the same list.
     with suppress(DiskFullError):
         run_steps(write_file(disk, LEASED_TARGETS_NAME, ["".join(f"{url}\n" for url in urls).encode()]))
+
+
+_SCRUB_POSITION_NAME: Final = "scrub-position"
+
+
+def save_scrub_position(disk: Disk, segment: int) -> Steps:
+    return write_file(disk, _SCRUB_POSITION_NAME, [b"%d\n" % segment])
+
+
+def read_scrub_position(disk: Disk) -> int:
+    """Return the segment that the last scrub reached, or 0 if the file is missing or damaged."""
+    try:
+        return max(0, int(read_whole(disk, _SCRUB_POSITION_NAME))) if disk.exists(_SCRUB_POSITION_NAME) else 0
+    except (StorageError, ValueError):
+        return 0

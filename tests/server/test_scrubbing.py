@@ -1,5 +1,6 @@
 """What rots on the disk of a running node is found by its own passes, and put right: from memory, or from a peer."""
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -8,10 +9,11 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from raftpay.history.chain import file_metadata, lookup_name
+from raftpay.history.chain import file_metadata, lookup_name, number_in
 from raftpay.history.verification import check_archive
 from raftpay.ledger import Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.replica import scrubber
 from raftpay.server.node import Node
 from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
 from tests.server.test_sealing import SIZES, pay, results_of, sealed, statement
@@ -403,5 +405,41 @@ def test_the_status_says_what_was_found(run_cluster: RunCluster) -> None:
             assert scrub["last_pass_bytes"] > 1000
             assert scrub["last_pass_ended"] > 10**18
             assert scrub["damaged"] == [f"{node.replica.archive.files[0].name}: no peer has an intact copy"]
+
+    run_scenario(scenario)
+
+
+async def segments_read(node: Node, *, stop_at: int | None = None) -> list[int]:
+    """Run the first pass of a new scrubber, and return the segments that it reads. It is stopped at `stop_at`."""
+    old, read = node.replica.scrubber, list[int]()
+
+    class Watched(scrubber.Scrubber):
+        async def _check(self, item: scrubber.ScrubItem) -> None:
+            if item.name.endswith("transfers.parquet"):
+                if number_in(item.name) == stop_at:
+                    raise asyncio.CancelledError
+                read.append(number_in(item.name))
+            await super()._check(item)
+
+    await asyncio.wait([asyncio.create_task(Watched(old._config, old._parts, old._clock_ns)._pass())])
+    return read
+
+
+def test_a_pass_that_a_restart_interrupts_goes_on_where_it_was(run_cluster: RunCluster, monkeypatch) -> None:
+    monkeypatch.setattr(scrubber, "_SAVE_S", 0.0)
+
+    async def scenario() -> None:
+        async with run_cluster("[scrub]\nrate_bytes_max = 1073741824\n", start=False) as cluster:
+            await begin(cluster, 500)
+            await until(sealed(cluster, 5))
+            node = await cluster.leader()
+
+            assert await segments_read(node, stop_at=2) == [0, 1]
+            assert await segments_read(node, stop_at=1) == [2, 3, 4, 0]
+            assert await segments_read(node) == [1, 2, 3, 4, 0]
+            assert await segments_read(node) == [0, 1, 2, 3, 4]
+            for damaged in (b"", b"\xff", b"-3\n", b"99\n", b"9" * 5000):
+                (node.node_config.data / "scrub-position").write_bytes(damaged)
+                assert await segments_read(node) == [0, 1, 2, 3, 4]
 
     run_scenario(scenario)
