@@ -418,7 +418,7 @@ CONDITIONS: Final = {
         "the ledger is outgrowing the memory of {node}",
         Alert(
             "LedgerOutgrowsMemory",
-            "30m",
+            "15m",
             "raftpay_memory_free_bytes < raftpay_memory_bytes "
             f"and raftpay_accounts + raftpay_open_holds >= {LARGE_LEDGER}",
         ),

@@ -92,6 +92,9 @@ class Quotas:
         return self._ledger.account_count if quota is self._accounts else self._ledger.pending_count
 
     def _submit_in_turn(self, call: Call, request: CheckedRequest, quota: _Quota | None, term: int) -> Slices[None]:
+        # The first attempt of a retry may commit while its ids are looked up. They would then be counted twice, so a
+        # refusal is final only if there was no room before the lookups either.
+        used_before = 0 if quota is None else self._used(quota)
         try:
             added = 0 if quota is None else (yield from self._count_new(request))
         finally:
@@ -100,7 +103,7 @@ class Quotas:
             call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
         elif quota is None or not added:
             self._group_commit.submit(call, request)
-        elif (used := self._used(quota)) + added > quota.limit:
+        elif min(used := self._used(quota), used_before) + added > quota.limit:
             call.refuse(
                 QUOTA,
                 f"the ledger has {used} {quota.noun}, and this request would add {added}, but at most {quota.limit} "

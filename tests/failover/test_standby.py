@@ -8,13 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import StorageError
 from raftpay.failover import fence
 from raftpay.failover import standby as following
-from raftpay.ledger import Transfer
+from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer, TransferFlag
+from raftpay.ledger.types import Step
 from raftpay.server.node import Node
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import RunCluster, restored, running, target
@@ -371,5 +373,45 @@ def test_a_standby_that_cannot_read_on_does_not_end_the_cluster_that_it_follows(
 
             assert (code, "upgrade all nodes of this standby" in message) == ("unavailable", True)
             assert BackupRepository(FolderStore(target)).history("test").successor == 0
+
+    run_scenario(scenario)
+
+
+def test_a_quota_stops_neither_a_restore_nor_a_standby_nor_a_replay(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(following, "_CLOSING_S_MAX", 0.1)
+    backups = BackupRepository(FolderStore(target))
+    settings = f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n[limits]\naccounts_max = 1\nopen_holds_max = 1\n'
+    holds = [Transfer(f"h{number}", "alice", "bob", 1, flags=TransferFlag.PENDING) for number in range(4)]
+    lost = [Step(CreateAccounts([Account("dave", "EUR")])), Step(CreateTransfers([holds[2]]))]
+
+    async def scenario() -> None:
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+            leader = await old.leader()
+            client = await old.client(leader)
+            await client.create_accounts("alice", "bob")
+            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            async with running(restored(target, tmp_path / "standby", settings)) as standby:
+                await client.create_accounts("carol")
+                await client.result(client.send_transfers(*holds[:2]))
+                successor = await standby.leader()
+                await until(lambda: has(successor, "h0", "h1"))
+                new, ledger = await standby.client(successor), successor.replica.ledger
+                assert (await new.refusal_of(new.send_transfers(holds[3])))[0] == "unavailable"
+
+                stop_shipping(old)
+                for node in list(old.nodes.values()):
+                    await old.close_node(node)
+                await take_over(new, accepts_loss=True)
+                new = await standby.client(successor)
+                assert (await new.call("replay", lost, ledger.time))[1] == bytes(2)
+
+                assert (ledger.account_count >= 4, ledger.pending_count) == (True, 3)
+                assert "open_holds_max" in (await new.refusal_of(new.send_transfers(holds[3])))[1]
+                assert (
+                    "accounts_max" in (await new.refusal("create_accounts", msgpack.encode([Account("e", "EUR")])))[1]
+                )
+                await new.result(new.send_transfers(*holds[:3]))
 
     run_scenario(scenario)

@@ -13,7 +13,7 @@ from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.slices import run_slices
 from tests.ledger.test_report_queries import Pair
-from tests.server.cluster import STEADY, run_scenario
+from tests.server.cluster import STEADY, run_scenario, until
 
 F, R = TransferFlag, CreateTransferResult
 LIMITS = f"{STEADY}[limits]\naccounts_max = 4\nopen_holds_max = 2\n"
@@ -102,6 +102,41 @@ def test_requests_that_arrive_together_neither_exceed_the_quota_nor_change_their
             assert [error and error.code for error in errors] == [None, "overloaded", "overloaded"]
             assert (await client.result(paid))[1] == bytes([R.CREATED])
             assert leader.replica.ledger.account_count == 4
+
+    run_scenario(scenario)
+
+
+def test_a_retry_whose_first_attempt_commits_while_it_is_counted_is_not_told_that_nothing_was_written(
+    run_cluster, monkeypatch
+):
+    monkeypatch.setattr("raftpay.server.quotas.ROWS_PER_SLICE", 1)
+
+    async def scenario():
+        async with run_cluster(LIMITS) as cluster:
+            leader = await cluster.leader()
+            first, again, holds = await cluster.client(leader), await cluster.client(leader), (hold("1"), hold("2"))
+            await first.create_accounts("a", "b")
+            quotas, counted = leader.service.writes._quotas, []
+            count_new = quotas._count_new
+
+            def count_slowly(request):
+                counted.append((yield from count_new(request)))
+                # The retry is held up between its lookups and its verdict, as by a slow disk.
+                while leader.replica.ledger.pending_count < 2:
+                    yield
+                return counted[0]
+
+            with first.held_back():
+                sent = first.send_transfers(*holds)
+                with monkeypatch.context() as patch:
+                    patch.setattr(quotas._holds, "reserved", 2)
+                    patch.setattr(quotas, "_count_new", count_slowly)
+                    retried = again.send_transfers(*holds)
+                    await until(lambda: counted)
+
+            assert (await first.result(sent))[1] == bytes([R.CREATED] * 2)
+            assert (await again.refusal_of(retried))[0] == "overloaded"
+            assert (await again.result(again.send_transfers(*holds)))[1] == bytes([R.EXISTS] * 2)
 
     run_scenario(scenario)
 
