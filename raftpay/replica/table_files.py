@@ -74,6 +74,6 @@ class StoredTables:
             if len(self._readers) > _OPEN_MAX:
                 self._readers.popitem(last=False)[1].close()
         self._readers.move_to_end(ref.digest)
-        read = partial(reader.block, pread=partial(self._cache.pread, reader.file))
+        span, read = reader.span(number), partial(reader.block, pread=partial(self._cache.pread, reader.file))
         # The cache counts each entry as one page, so larger blocks are left to the kernel's cache.
-        return self._cache.page(ref.digest, number, read) if 0 < reader.size_of(number) <= PAGE_BYTES else read(number)
+        return self._cache.page(ref.digest, span, read) if 0 < span[1] - span[0] <= PAGE_BYTES else read(span)

@@ -34,8 +34,10 @@ _UNNAMED: Final = f"{TABLES_FOLDER}/new"
 _MAGIC: Final = b"raftpayT"
 # The index has the end offset and the crc of each block. The footer has the number of blocks, and the magic.
 _ENTRY: Final = struct.Struct("<QI")
+# This reads a block's start, which is the end of the block before, and then its own entry.
+_SPAN: Final = struct.Struct("<Q4xQI")
 _FOOTER: Final = struct.Struct("<I8s")
-_WRITE_BYTES: Final = 1 << 20
+_PART_BYTES: Final = 1 << 20
 
 
 def table_name(kind: str, digest: bytes) -> str:
@@ -74,36 +76,35 @@ class TableReader:
         index_bytes = self.count * _ENTRY.size + _FOOTER.size
         if index_bytes > size_bytes:
             raise self._damaged("its footer is wrong")
-        self._index = self._read(file.pread, index_bytes, size_bytes - index_bytes)
-        if crc32c(self._index) != checksum:
+        index = self._read(file.pread, index_bytes, size_bytes - index_bytes)
+        if crc32c(index) != checksum:
             raise self._damaged("the crc of its index is wrong")
+        # An entry of zeros in front gives the start of the first block.
+        self._index = bytes(_ENTRY.size) + index
 
-    def block(self, number: int, pread: Callable[[int, int], bytes] | None = None) -> bytes:
-        """Return a verified block. `pread` replaces the file's own method of that name."""
-        start, end = self._start(number), self._start(number + 1)
-        return self._checked(number, self._read(pread or self.file.pread, end - start, start) if end > start else b"")
+    def span(self, number: int) -> tuple[int, int, int]:
+        """Return the offsets at which a block starts and ends, and its crc."""
+        if number >= self.count:
+            raise self._damaged(f"it has {self.count} blocks, expected at least {number + 1}")
+        return _SPAN.unpack_from(self._index, number * _ENTRY.size)
+
+    def block(self, span: tuple[int, int, int], pread: Callable[[int, int], bytes]) -> bytes:
+        """Return the verified block that `span` describes. `pread` stands in for the file's method of that name."""
+        start, end, crc = span
+        return self._checked(self._read(pread, end - start, start) if end > start else b"", start, crc)
 
     def blocks(self, first: int, last: int) -> Iterator[bytes]:
         """Yield the verified blocks [first, last). Small neighbours are read together."""
         data, offset = b"", 0
-        for number in range(first, last):
-            start, end = self._start(number), self._start(number + 1)
+        for start, end, crc in map(self.span, range(first, last)):
             if end > offset + len(data):
-                size = max(end - start, min(_WRITE_BYTES, self._start(last) - start))
+                size = max(end - start, min(_PART_BYTES, self.span(last - 1)[1] - start))
                 data, offset = self._read(self.file.pread, size, start), start
-            yield self._checked(number, data[start - offset : end - offset])
+            yield self._checked(data[start - offset : end - offset], start, crc)
 
-    def size_of(self, number: int) -> int:
-        return self._start(number + 1) - self._start(number)
-
-    def _start(self, number: int) -> int:
-        if number > self.count:
-            raise self._damaged(f"it has {self.count} blocks, expected at least {number}")
-        return int(_ENTRY.unpack_from(self._index, (number - 1) * _ENTRY.size)[0]) if number else 0
-
-    def _checked(self, number: int, data: bytes) -> bytes:
-        if crc32c(data) != _ENTRY.unpack_from(self._index, number * _ENTRY.size)[1]:
-            raise self._damaged(f"byte {self._start(number)}: the crc of the block is wrong")
+    def _checked(self, data: bytes, start: int, crc: int) -> bytes:
+        if crc32c(data) != crc:
+            raise self._damaged(f"byte {start}: the crc of the block is wrong")
         return data
 
     def close(self) -> None:
@@ -163,8 +164,8 @@ class TableFolder:
         yield from write_temporary(self.disk, _UNNAMED, parts())
         name, found_crc = table_name(kind, digest.digest()), 0
         with closing(self.disk.open(temporary_name(_UNNAMED))) as file:
-            for offset in range(0, file.size(), _WRITE_BYTES):
-                found_crc = crc32c(file.pread(_WRITE_BYTES, offset), found_crc)
+            for offset in range(0, file.size(), _PART_BYTES):
+                found_crc = crc32c(file.pread(_PART_BYTES, offset), found_crc)
                 yield
             if (file.size(), found_crc) != (size_bytes, whole_crc):
                 raise CorruptionError(f"{name}: the data read back differs from what was written. {REBUILD_ADVICE}")
@@ -208,13 +209,13 @@ def check_table(name: str, size_bytes: int, open_file: Callable[[str], DiskFile]
 
 
 def _with_index(blocks: Iterable[bytes], index: bytearray) -> Iterator[bytes]:
-    """Yield the bytes of a file in parts of about _WRITE_BYTES, and collect its index and footer in `index`."""
+    """Yield the bytes of a file in parts of about _PART_BYTES, and collect its index and footer in `index`."""
     waiting, written, end = list[bytes](), 0, 0
     for block in blocks:
         end += len(block)
         index += _ENTRY.pack(end, crc32c(block))
         waiting.append(block)
-        if end - written >= _WRITE_BYTES:
+        if end - written >= _PART_BYTES:
             yield b"".join(waiting)
             waiting, written = [], end
     index += _FOOTER.pack(len(index) // _ENTRY.size, _MAGIC)

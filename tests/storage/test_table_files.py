@@ -43,7 +43,7 @@ def snapshot(store: SnapshotStore, index: int, files: list[StateFile]) -> Snapsh
 def all_blocks(disk: Disk, name: str, size_bytes: int, checksum: int) -> list[bytes]:
     with closing(TableFolder(disk).open(name, size_bytes, checksum)) as reader:
         found = list(reader.blocks(0, reader.count))
-        assert found == [reader.block(number) for number in range(reader.count)]
+        assert found == [reader.block(reader.span(number), reader.file.pread) for number in range(reader.count)]
         return found
 
 

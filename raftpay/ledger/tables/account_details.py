@@ -81,6 +81,8 @@ class AccountDetails:
 
     def read(self, rows: Sequence[int]) -> Slices[list[Details]]:
         """Return the details of these accounts. This yields only if some of them are in files."""
+        if len(rows) == 1:
+            return [(yield from self._read_one(rows[0]))]
         found: list[Details] = []
         for first in range(0, len(rows), _READ_AT_ONCE):
             if first and self.has_files:
@@ -101,6 +103,16 @@ class AccountDetails:
                     references, metadata = pages[number, place // PAGE_ACCOUNTS]
                     found.append((references[place % PAGE_ACCOUNTS], metadata[place % PAGE_ACCOUNTS]))
         return found
+
+    def _read_one(self, row: int) -> Slices[Details]:
+        """Do what `read` does, but faster for the usual lookup of one balance."""
+        number, place = divmod(row, self.group_accounts)
+        group = self._groups[number]
+        if isinstance(group, _Group):
+            return group.references[place], group.metadata[place]
+        block, place = divmod(place, PAGE_ACCOUNTS)
+        references, metadata = _page(*(yield from self._table_files.cached_blocks([(group, block)])))
+        return references[place], metadata[place]
 
     def prefetch(self, rows: Sequence[int]) -> Slices[None]:
         """Keep these accounts' details in memory until `forget_prefetched`, so that `of` does not wait for them."""
