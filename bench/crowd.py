@@ -76,7 +76,8 @@ class Crowd:
     def sample(self) -> list[object]:
         """Return the totals of the ledger, and accounts from all over it."""
         ids = [account_id(number) for number in range(0, self._accounts, max(1, self._accounts // 1000))]
-        return [self.client.trial_balance(), *self.client.lookup_accounts(ids)]
+        totals = [line for line in self.client.trial_balance().totals if line.currency == "EUR"]
+        return [*totals, *self.client.lookup_accounts(ids)]
 
     def wait_caught_up(self, name: str) -> None:
         index = self.cluster.wait_answer(self.cluster.wait_leader(timeout_s=LONG_S), timeout_s=LONG_S).commit_index
@@ -159,7 +160,7 @@ def restore(folder: Path, old: LocalCluster, target: Path, environment: dict[str
     folder.mkdir()
     text = render_local(cluster_id=old.config.cluster_id, ports=free_pairs(len(old.names)))
     (folder / "cluster.toml").write_text(text)
-    command = [sys.executable, "-m", "raftpay_cli", "restore", "--from", str(target)]
+    command = [sys.executable, "-m", "raftpay_cli", "restore", "--from", target.as_uri()]
     began_s = time.monotonic()
     environment = os.environ | environment | {"TMPDIR": str(folder)}
     child = subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.DEVNULL)
@@ -182,7 +183,7 @@ def main() -> None:
     with TemporaryDirectory(prefix="raftpay-bench-", dir=".") as name:
         folder = Path(name).absolute()
         (target := folder / "backup").mkdir()
-        settings = f'[backup]\ntarget = "{target}"\n' + ("" if old is None else _PATIENT)
+        settings = f'[backup]\ntarget = "{target.as_uri()}"\n' + ("" if old is None else _PATIENT)
         first = LocalCluster(folder / "first", nodes=arguments.nodes, settings=settings, environment=environment)
         with running(first, arguments.accounts) as crowd:
             fill(crowd, target, arguments.payments)

@@ -22,7 +22,7 @@ from raftpay.backup.catalog import PAGE_NAMES, SnapshotObject, list_paged
 from raftpay.backup.objects import PIECE, BackupObjects
 from raftpay.backup.stores.store import ObjectStore
 from raftpay.backup.stores.threads import parallel_map
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, StorageError
 
 _HASH: Final = "[0-9a-f]{64}"
 _OBJECT: Final = re.compile(rf"[0-9]{{20}}-(uses-{_HASH}-)?{_HASH}(\.{_HASH})?")
@@ -74,7 +74,10 @@ class TableObjects:
         for record in self._records(snapshot):
             if (names := self._try_named_in(record)) is not None:
                 return record, {_digest_in(name): name for name in names}
-            self._store.remove(record)
+            try:
+                self._store.remove(record)
+            except StorageError as error:
+                raise StorageError(f"{record} is damaged. Remove it, and it is stored again: {error}") from error
         records = [] if newest is None else self._records(newest)
         known = {_digest_in(name): name for record in records for name in self._try_named_in(record) or ()}
         chosen = {digest: known.get(digest) or f"{self._folder}/{snapshot.index:020d}-{digest}" for digest in digests}

@@ -37,7 +37,8 @@ def table_files(nodes: Nodes) -> list[Path]:
 def test_table_files_appear_only_once_the_upgrade_is_finished_and_the_old_release_then_refuses_them(
     code_of: CodeOf, make_nodes: MakeNodes, tmp_path: Path
 ) -> None:
-    (target := tmp_path / "backup").mkdir()
+    (tmp_path / "backup").mkdir()
+    target = (tmp_path / "backup").as_uri()
     release = RELEASES[-1]
     old = code_of(release)
     nodes = make_nodes("ledger", f'[backup]\ntarget = "{target}"\n[snapshot]\nlog_bytes_max = 1048576\n')
@@ -69,4 +70,4 @@ def test_table_files_appear_only_once_the_upgrade_is_finished_and_the_old_releas
         assert answers[line]["exit"]
         assert "format version 3 found, 2 expected. Run the release that wrote it" in str(answers[line])
     assert answers[lines[1]]["exit"] == 0, answers[lines[1]]
-    assert pay(restore(make_nodes, str(target)), "", 0) == stored
+    assert pay(restore(make_nodes, target), "", 0) == stored
