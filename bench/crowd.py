@@ -156,10 +156,13 @@ def lose_nodes(crowd: Crowd) -> None:
     crowd.report_memory("these")
 
 
-def restore(folder: Path, old: LocalCluster, target: Path, environment: dict[str, str]) -> None:
+def write_config(folder: Path, nodes: int, settings: str = "") -> None:
+    """Write a cluster file that earlier releases can read too."""
     folder.mkdir()
-    text = render_local(cluster_id=old.config.cluster_id, ports=free_pairs(len(old.names)))
-    (folder / "cluster.toml").write_text(text)
+    (folder / "cluster.toml").write_text(render_local(cluster_id="crowd", ports=free_pairs(nodes)) + settings)
+
+
+def restore(folder: Path, target: Path, environment: dict[str, str]) -> None:
     command = [sys.executable, "-m", "raftpay_cli", "restore", "--from", target.as_uri()]
     began_s = time.monotonic()
     environment = os.environ | environment | {"TMPDIR": str(folder)}
@@ -184,7 +187,8 @@ def main() -> None:
         folder = Path(name).absolute()
         (target := folder / "backup").mkdir()
         settings = f'[backup]\ntarget = "{target.as_uri()}"\n' + ("" if old is None else _PATIENT)
-        first = LocalCluster(folder / "first", nodes=arguments.nodes, settings=settings, environment=environment)
+        write_config(folder / "first", arguments.nodes, settings)
+        first = LocalCluster(folder / "first", is_new=True, environment=environment)
         with running(first, arguments.accounts) as crowd:
             fill(crowd, target, arguments.payments)
             lose_nodes(crowd)
@@ -192,7 +196,8 @@ def main() -> None:
             expected = crowd.sample()
             first.kill_all()
         began_s = time.monotonic()
-        restore(folder / "restored", first, target, environment)
+        write_config(folder / "restored", arguments.nodes)
+        restore(folder / "restored", target, environment)
         with running(LocalCluster(folder / "restored", environment=environment), arguments.accounts) as crowd:
             crowd.client.open_books()
             assert crowd.sample() == expected, "the restored ledger differs"
