@@ -340,6 +340,8 @@ class RowBlock(RowColumns):
         return len("".join(texts).encode())
 
     def offsets_with(self, flags: int) -> Iterable[int]:
+        if native.IS_COMPILED:
+            return native.applying.offsets_with(self.flags, flags)
         return () if self.is_plain else compress(count(), map(flags.__and__, self.flags))
 
     def endings(self) -> dict[int, int]:

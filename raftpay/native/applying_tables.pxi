@@ -385,6 +385,12 @@ cdef class Deadlines:
                 self._unvisited = min(self._unvisited, Py_SIZE(self._cells) // 2)
 
 
+def offsets_with(const uint16_t[::1] flags not None, int wanted):
+    """Return the indexes of the rows that have one of the `wanted` flags."""
+    cdef Py_ssize_t place
+    return [place for place in range(len(flags)) if flags[place] & wanted]
+
+
 def open_among(cells, const uint8_t[::1] statuses not None, array slots not None):
     """Return one byte for each row: 1 if the row is an open hold, and otherwise 0."""
     cdef const uint16_t[::1] flags = cells.flags
