@@ -26,6 +26,7 @@ class SpokenNode(socketserver.ThreadingTCPServer):
     """
 
     daemon_threads = True
+    status = None
 
     def __init__(self, digests: Sequence[tuple[int, str]], *, debits: int = 500, credits_posted: int = 500) -> None:
         super().__init__(("127.0.0.1", 0), _Conversation)
@@ -56,8 +57,8 @@ class _Conversation(socketserver.BaseRequestHandler):
         while data := self.request.recv(65536):
             for message in decoder.feed(data):
                 assert isinstance(message, RpcRequest)
-                if message.method == "status":
-                    return  # These nodes have no status to tell.
+                if message.method == "status" and self.server.status is None:
+                    return
                 self.request.sendall(encode_response(message.message_id, self.server.answer(message.method)))
 
 
