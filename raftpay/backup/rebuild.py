@@ -20,6 +20,7 @@ from raftpay.backup.catalog import contiguous_blocks
 from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, Rejected
+from raftpay.history.archive import Archive
 from raftpay.history.chain import DERIVED_FOLDER
 from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
 from raftpay.history.derive_all import derive_all
@@ -335,7 +336,7 @@ def _begun(
         if lazy is not None and has_summaries(files):
             run_steps(mark_partial(disk, files))
         elif segments and parts is None:  # The caller's `parts` may have a format that `derive_all` does not know.
-            derive_all(disk.root, recipe.cluster_id)
+            derive_all(disk.root, recipe.cluster_id, is_row_major=True)
         with closing(_open(disk, recipe.cluster_id, sizes, parts)) as replica:
             if lazy is not None:
                 replica.archive.read_missing = _MissingFiles(read, segments, lazy.say).content
@@ -343,9 +344,17 @@ def _begun(
 
 
 def _open(disk: Disk, cluster_id: str, sizes: WindowSizes, parts: ReplicaParts | None) -> Replica:
+    """Open a replica that writes summaries and row-major lookup files.
+
+    A restored cluster has the newest command version from its start, so no earlier release has to read its files.
+    """
+    given = parts or ReplicaParts()
+
+    def open_archive(disk: Disk, cluster_id: str, *, cache_bytes: int, **_: bool) -> Archive:
+        return given.archive(disk, cluster_id, cache_bytes=cache_bytes, writes_row_major=True)
+
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
-    replica = Replica.open(disk, options, parts)
-    # A restored cluster has the newest command version, so its first backup can be restored lazily too.
+    replica = Replica.open(disk, options, replace(given, archive=open_archive))
     replica.machine.names_summaries = True
     return replica
 

@@ -18,11 +18,11 @@ from raftpay.storage.disk import RealDisk
 _PARALLEL_SEGMENTS_MIN: Final = 6
 
 
-def derive_all(root: Path, cluster_id: str) -> None:
+def derive_all(root: Path, cluster_id: str, *, is_row_major: bool = False) -> None:
     """Build the lookup files and the index for a data directory that has only segments, using several threads.
 
-    The lookup files are columnar, because a pinned standby may get them. Raises CorruptionError if a segment differs
-    from what was sealed.
+    `is_row_major` chooses the layout of the lookup files. Raises CorruptionError if a segment differs from what was
+    sealed.
     """
     disk, store = RealDisk(root), ParquetStore()
     chain_reader = ChainReader(disk, store)
@@ -32,11 +32,8 @@ def derive_all(root: Path, cluster_id: str) -> None:
     disk.make_folder(DERIVED_FOLDER)
     ahead = BackgroundDeriver(disk, chain_reader)
     try:
-        list(
-            ahead.ready(
-                manifests, KeyHasher(disk.random_u32() << 32 | disk.random_u32()), waits=True, is_row_major=False
-            )
-        )
+        hasher = KeyHasher(disk.random_u32() << 32 | disk.random_u32())
+        list(ahead.ready(manifests, hasher, waits=True, is_row_major=is_row_major))
     finally:
         ahead.stop()
     with closing(Archive.open(disk, cluster_id, store)) as archive, suppress(DiskFullError):

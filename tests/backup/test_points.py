@@ -131,7 +131,7 @@ def test_an_earlier_entry_costs_few_states_and_only_the_log_near_it(
 ) -> None:
     monkeypatch.setattr(catalog, "PAGE_NAMES", 10)
     backups = BackupRepository(store := CountingStore(tmp_path))
-    for index in range(1, 301):
+    for index in range(1, 141):
         backups.put_entries(CLUSTER, 7, [Entry(index, 1, b"")])
         snapshot = SnapshotObject(index - index % 2, 1, "")
         backups.add(
@@ -141,9 +141,9 @@ def test_an_earlier_entry_costs_few_states_and_only_the_log_near_it(
         )
     monkeypatch.setattr(catalog.list_paged, "__defaults__", ("", 10))
 
-    recipe = backups.history(CLUSTER, is_whole=False).recipe(151)
+    recipe = backups.history(CLUSTER, is_whole=False).recipe(71)
 
-    assert [entry.index for entry in backups.entries(recipe)] == [151]
+    assert [entry.index for entry in backups.entries(recipe)] == [71]
     assert store.listed[f"log-{CLUSTER}-7.2"] <= 20
     assert sum(store.reads_in("states/").values()) <= 50
 

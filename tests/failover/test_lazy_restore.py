@@ -35,6 +35,7 @@ from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME, has_history_source, save_history_source
 from raftpay.storage.overlay import OverlayDisk
+from raftpay.storage.snapshots import SnapshotStore, has_summaries
 from tests.backup.ledgers import BOOTSTRAP_ID, FIRST, SIZES, CountingStore, back_up, batch
 from tests.replica.test_replay import CLUSTER, OPTIONS, content
 from tests.server.cluster import Cluster, cluster_text, run_scenario, until
@@ -181,6 +182,8 @@ def test_a_backup_of_an_earlier_release_is_fetched_whole_and_the_operator_is_tol
 
     assert (len(fetched), restored.missing_segments) == (SEGMENTS, 0)
     assert ["All history must be fetched first" in line for line in backup.said] == [True]
+    # The restored nodes have the summaries, so their first backup can be restored lazily.
+    assert has_summaries(SnapshotStore.open(OverlayDisk(config.node("n1").data), CLUSTER).newest.header.files)
     assert not has_history_source(RealDisk(config.node("n1").data))
 
 

@@ -341,6 +341,9 @@ class SimBackup:
                 if history.cut_off and not accepts_gap:
                     raise Rejected(history.cut_off)
                 index = history.reach(next(iter(history.snapshots), None)).index if accepts_gap else history.end
+                if is_lazy and not accepts_gap and history.snapshots:
+                    # A replay here would fetch most segments, so a standby begins at the snapshot.
+                    index = history.snapshots[0].index
                 recipe, lazy = history.recipe(index), LazyRestore(TARGET, _ignore) if is_lazy else None
                 state = opened.enter_context(
                     rebuild_ledger(backups, recipe, None, self._sizes, parts, on_damage=_ignore, lazy=lazy)

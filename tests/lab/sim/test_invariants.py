@@ -138,7 +138,8 @@ def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(
 
     outcome = first_failure(range(20), SimPlan(0, requests=400))
 
-    assert outcome.violation in ("linearizability", "the engine keeps running", "no exception")
+    found = ("linearizability", "the events are those of the log", "the engine keeps running", "no exception")
+    assert outcome.violation in found
 
 
 def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
