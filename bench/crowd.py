@@ -65,7 +65,8 @@ class Crowd:
     def pay(self, count: int) -> None:
         for first in range(0, count, BATCH_EVENTS_MAX):
             pairs = (self._dice.sample(range(self._accounts), 2) for _ in range(min(BATCH_EVENTS_MAX, count - first)))
-            assert self.client.create_transfers([Transfer(new_id(), *map(account_id, two), 1) for two in pairs]).are_ok
+            made = [Transfer(new_id(), account_id(debit), account_id(credit), 1) for debit, credit in pairs]
+            assert self.client.create_transfers(made).are_ok
 
     def search(self) -> None:
         """Search on every node, so that each has built its index."""
