@@ -57,6 +57,8 @@ cdef class TransferRules(Tables):
     cdef InternedTexts _currencies
     cdef dict _masked, _failed_ids, _prefetched, _prefetched_newest
     cdef list _encoded
+    cdef str _last_text
+    cdef bytes _last_encoded
     cdef FailedFilter _failed
     cdef TransferCommand _command
     cdef Rights _rights
@@ -127,9 +129,11 @@ cdef class TransferRules(Tables):
     cdef inline Span _utf8(self, str text) except *:
         if PyUnicode_IS_ASCII(text):
             return _span_of(text)
-        cdef bytes encoded = text.encode("utf-8", "surrogatepass")
-        self._encoded.append(encoded)
-        return _bytes_span(encoded)
+        # The legs of a transaction share their metadata, and comparing it is much faster than encoding it.
+        if text != self._last_text:
+            self._last_text, self._last_encoded = text, text.encode("utf-8", "surrogatepass")
+        self._encoded.append(self._last_encoded)
+        return _bytes_span(self._last_encoded)
 
     cdef inline int _release_texts(self) except -1:
         if self._encoded:
