@@ -214,8 +214,21 @@ class MemberChanges:
         return (
             name in membership.heard
             and not is_too_old
+            and not self._would_hide_last_copy(name)
             and self._has_caught_up(name, self._log.journal.last_index, now())
         )
+
+    def _would_hide_last_copy(self, name: str) -> bool:
+        """Return whether this learner and some voter lack history, and only one voter has all of it.
+
+        Up to 0.4.0, a vote meant a full copy. So a script may wait for this vote, and then replace the next disk.
+        """
+        history, all_voters = self._membership.history, voters(self._membership.members)
+        lacking = sum(
+            history.is_partial if other == self._state.leader else history.is_known_partial(other)
+            for other in all_voters
+        )
+        return 0 < lacking == len(all_voters) - 1 and not history.has_up_to(name, history.needed_index)
 
     def _has_caught_up(self, name: str, last_index: int, now_s: float) -> bool:
         """Return whether a learner can catch up with the log within an election timeout plus two round trips.

@@ -6,6 +6,7 @@ import pytest
 from raftpay.errors import MembershipError
 from raftpay.raft import configurations as rules
 from raftpay.raft.configurations import Member, encode_members, new_member
+from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.member_changes import MemberChanges
 from raftpay.raft.spares import SparePolicy
 from tests.lab.sim.mutations.operators import Around, Instead, Returns, taken_out
@@ -126,6 +127,43 @@ def test_a_pause_and_an_unseen_target_hold_it_back_while_they_last(clock, hook):
     setattr(lab.host, hook, hook != "is_paused")
     wait(lab, 0.5)
     assert voters(lab, "n1") == ["n1", "n2", "n4"]
+
+
+def test_a_spare_must_have_all_history(clock):
+    lab = cluster(clock)
+    leader(lab).membership.history.note("n4", 0)
+    lab.kill("n3")
+    wait(lab, AFTER_S + 1)
+    assert voters(lab, "n1") == FIRST
+    assert leader(lab).spares.outlook == "No spare can replace n3: n4 is still fetching history"
+    assert leader(lab).spares.problem == "n4 is still fetching history"
+
+    leader(lab).membership.history.note("n4", leader(lab).commit_index)
+    wait(lab, 0.5)
+    assert voters(lab, "n1") == ["n1", "n2", "n4"]
+
+
+@pytest.mark.parametrize("first", ["n2", "n3"])
+def test_a_second_refilled_node_votes_only_once_there_are_two_copies_of_the_history(clock, first):
+    lab = cluster(clock, spares=0)
+    leader(lab).membership.history.note("n2", 0)
+    lab.wipe("n3")
+    wait(lab, 1)
+    assert voters(lab, "n1") == ["n1", "n2"]
+
+    leader(lab).membership.history.note(first, leader(lab).commit_index)
+    wait(lab, 1)
+    assert voters(lab, "n1") == FIRST
+
+
+def test_a_refilled_node_votes_if_all_nodes_lack_history(clock):
+    lab = cluster(clock, spares=0)
+    leader(lab).membership.history.is_partial = True
+    leader(lab).membership.history.note("n2", 0)
+    lab.wipe("n3")
+    wait(lab, 1)
+
+    assert history(lab)[1:] == ["n1 n2", "n1 n2 n3"]
 
 
 def test_a_spare_must_have_kept_up_for_a_while(clock):
@@ -313,6 +351,7 @@ WITHOUT = {
     "the other voters": (Around(SparePolicy._decide, _heedless), test_all_other_voters_must_be_in_touch),
     "the pause": _ignoring("is_paused", False),
     "the target": _ignoring("peers_have_seen_target", True),
+    "the history": (Returns(HistoryCopies.is_known_partial, False), test_a_spare_must_have_all_history),
     "a current spare": (Returns(SparePolicy._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
     "zones": (
         Returns(SparePolicy._gives_majority, False),
