@@ -49,7 +49,7 @@ from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, temporary_name
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.journal_format import REBUILD_ADVICE
+from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 from raftpay.storage.overlay import file_in_memory
 from raftpay.storage.snapshots import SUMMARY_SUFFIX, StateFile
 
@@ -254,8 +254,11 @@ class Archive:
 
     def _start(self, *, is_thorough: bool) -> Steps:
         names = [name for name in self._names(chain.DERIVED_FOLDER) if not name.endswith(chain.LOOKUP_SUFFIX)]
-        self._marked = read_marker(self.disk) if is_partial(self.disk) else ()
-        marked = known_segments(self.disk, self._marked, self._genesis)
+        try:
+            self._marked = read_marker(self.disk) if is_partial(self.disk) else ()
+            marked = known_segments(self.disk, self._marked, self._genesis)
+        except CorruptionError as error:
+            raise CorruptionError(f"{without_advice(error)}. {REBUILD_ADVICE}") from error
         self.sealed.append_known(marked)
         self._groups.load_lists(self._marked)
         self._groups.load_catalogs(() if is_thorough or marked else names, self._genesis)
@@ -360,7 +363,11 @@ class Archive:
 
     def _find_missing(self, marked: Sequence[KnownSegment]) -> None:
         """Note at a start which segments have not arrived yet, and which copies of their files the others have."""
-        self.sealed.missing = MissingSegments({one: marked[one].outline for one in self.index.gaps(len(marked))})
+        # An index file does not prove enough, because `take_in` deletes rejected segments but not their derived files.
+        here = set(self._names(chain.FOLDER))
+        absent = (number for number, one in enumerate(marked) if any(file.name not in here for file in one.files))
+        numbers = (*absent, *self.index.gaps(len(marked)))
+        self.sealed.missing = MissingSegments({number: marked[number].outline for number in numbers})
         for manifest in (one.outline.manifest for one in marked):
             name = lookup_name(manifest)
             if manifest.number not in self.sealed.missing and (header := self._chain_reader.header(name)) is not None:

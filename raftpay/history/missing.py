@@ -2,7 +2,7 @@
 
 Such an archive is *partial*, and its data directory has the file `archive/missing.list`. That file names the summaries
 and the files of the segments, as a snapshot does. It is removed when the last segment has arrived. Which segments have
-arrived is not stored: they are those that the index of ids covers, because indexing is the last step.
+arrived is not stored: they have their files, and the index of ids covers them, which is the last step.
 
 A read first asks `MissingSegments` which of the missing segments could change its answer, and waits for those.
 """

@@ -196,6 +196,15 @@ def test_fetching_goes_on_after_an_interruption_at_any_write(error):
     assert writes > 50
 
 
+def test_a_segment_with_an_index_but_without_its_files_is_still_missing():
+    source = complete(ROWS[:4])
+    archive = partial_of(source)
+    run(archive.fill(2, contents_of(source, 2)))
+    archive.disk.remove(source.sealed.headers[2].files[0].name)
+
+    assert fetch_all(archive.disk, source) == settled(source)
+
+
 def test_a_damaged_or_foreign_copy_is_refused_and_leaves_nothing_behind():
     source, foreign = complete(), complete(segments(6, *[12] * 4))
     archive = partial_of(source)
@@ -241,7 +250,7 @@ def test_a_start_refuses_any_damage_to_what_describes_the_missing_segments():
     for name in [MARKER, *(file.name for file in source.summarised_files if not is_segment_file(file.name))]:
         for offset in range(0, len(read_whole(disk, name)), 97):
             disk.flip_bit(name, offset, 1)
-            with pytest.raises(CorruptionError, match=name):
+            with pytest.raises(CorruptionError, match=f"{name}.*raftpay node rebuild"):
                 opened(disk)
             disk.flip_bit(name, offset, 1)
     assert len(opened(disk).sealed.missing) == len(ROWS)

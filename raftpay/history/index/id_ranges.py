@@ -125,5 +125,10 @@ class RangeUnion:
         return place > 0 and id_ <= self._highs[place - 1]
 
     def has_any(self, ids: Sequence[SortableId]) -> bool:
-        """Return whether one of the sorted `ids` lies within the union."""
-        return any(id_ in self for id_ in ids) if len(ids) < len(self._lows) else is_any_within(ids, self.ranges)
+        """Return whether one of the sorted `ids` lies within the union. It skips runs of ids and of ranges."""
+        place = 0
+        while place < len(ids) and (at := bisect_left(self._highs, ids[place])) < len(self._highs):
+            if self._lows[at] <= ids[place]:
+                return True
+            place = bisect_left(ids, self._lows[at], place)
+        return False

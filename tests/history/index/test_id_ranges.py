@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftpay.history.index.id_ranges import PREFIXES_MAX, RangeUnion, ranges_of, sortable
+from raftpay.history.index.id_ranges import PREFIXES_MAX, RangeUnion, is_any_within, ranges_of, sortable
 from raftpay.history.index.keys import PackedKeys
 
 
@@ -47,6 +47,30 @@ def test_every_id_is_within_a_range(ids):
     ranges = ranges_of(PackedKeys.of(ids))
 
     assert all(RangeUnion(ranges).has_any([sortable(id_)]) for id_ in ids if id_)
+
+
+def test_a_union_finds_the_ids_that_one_of_its_ranges_has():
+    dice = Random(0)
+    for _ in range(300):
+        firsts = [(dice.choice((2, 3)), dice.randrange(90)) for _ in range(dice.randrange(8))]
+        ranges = [(size, b"%0*d" % (size, n), b"%0*d" % (size, n + dice.randrange(5))) for size, n in firsts]
+        ids = sorted(sortable(f"{dice.randrange(99):0{dice.choice((2, 3))}}") for _ in range(dice.randrange(12)))
+
+        assert RangeUnion(ranges).has_any(ids) == is_any_within(ids, ranges)
+
+
+def test_ruling_out_a_batch_does_not_look_at_each_id_or_range():
+    looked_at = []
+
+    class CountedIds(list):
+        def __getitem__(self, place):
+            looked_at.append(place)
+            return super().__getitem__(place)
+
+    union = RangeUnion((7, b"%07d" % first, b"%07d" % (first + 5)) for first in range(10_000, 20_000, 10))
+
+    assert not union.has_any(CountedIds(sortable(f"{number:07}") for number in range(8000)))
+    assert len(looked_at) < 50
 
 
 def test_ids_with_many_prefixes_get_few_ranges():
