@@ -26,6 +26,8 @@ _CANNOT_SERVE_EVERY_S: Final = 5.0
 _WRONG_CLOCK_EVERY_S: Final = 60.0
 # A leader that lacks history asks a node that has it to take over at this interval. Each attempt pauses writes.
 _PARTIAL_EVERY_S: Final = 3.0
+# If leadership comes back to it, that node probably cannot serve at all. It is not asked again for this long.
+_RETURNED_S: Final = 30.0
 # While the members' ledgers differ, leadership rotates at this interval. It is longer than RETRY_S, so that an empty
 # member has time to fetch each leader's snapshot.
 _DISPUTE_EVERY_S: Final = RETRY_S + 1.0
@@ -71,6 +73,8 @@ class Handover:
         # The node that was last asked to take over, and the earliest time for the next request.
         self._asked, self._next_s = "", float("-inf")
         self._pending_until_s = self._partial_next_s = float("-inf")
+        # The node with all history that this one last handed over to, and the term and time at which it did.
+        self._handed_to = "", 0, float("-inf")
         self._is_leading = False
         # The latest time at which this leader's clock was right, and the latest at which the members' ledgers agreed.
         self._clock_right_s = self._undisputed_s = now()
@@ -177,9 +181,18 @@ class Handover:
         if engine.may_answer or engine.cross_checks.divergence.dispute:
             # This node can serve, so it does not hand over to one that would only hand back.
             complete = [name for name in complete if self._is_fit(name)]
+        returned, term, handed_s = self._handed_to
+        if engine.term > term and now() - handed_s < _RETURNED_S:
+            complete = [name for name in complete if name != returned]
+
+        async def note_successor() -> bool:
+            level = self._successors(0)
+            self._handed_to = next(name for name in complete if name in level), engine.term, now()
+            return True
+
         if complete:
             self._partial_next_s = now() + _PARTIAL_EVERY_S
-            self._task = asyncio.create_task(self._to_preferred(complete))
+            self._task = asyncio.create_task(self._to_preferred(complete, note_successor))
 
     def _is_fit(self, name: str) -> bool:
         engine = self._engine
@@ -292,9 +305,11 @@ class Handover:
             self._healthy_since_s = now() + _PREFERRED_EVERY_S
             self._task = asyncio.create_task(self._to_preferred(fit))
 
-    async def _to_preferred(self, preferred: Sequence[str]) -> None:
+    async def _to_preferred(
+        self, preferred: Sequence[str], may_go: Callable[[], Awaitable[bool]] | None = None
+    ) -> None:
         with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
-            is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s)
+            is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s, may_go)
             logger.info("a preferred node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:
