@@ -50,6 +50,7 @@ READY_TIMEOUT_S: Final = 30.0
 # Wait this long for the directory's lock, because the nodes of a killed supervisor need a moment to die.
 LOCK_TIMEOUT_S: Final = 1.5
 _ELECTION_S_MAX: Final = 3.0
+_FETCHING_S_MAX: Final = 20.0
 _POLL_S: Final = 0.02
 _GUARD_TIMEOUT_S: Final = 10.0
 # How long `cut` lets replies through before it blocks a link in both directions. It is longer than a follower takes to
@@ -332,15 +333,18 @@ class LocalCluster:
     def _other_copies(self, name: str, needed: int) -> list[str]:
         """Return the other voters that follow one leader, on the same ledger as `name`. Wait for an election.
 
-        A node without a leader does not count, because it may have been cut off and replaced as a voter.
+        A node without a leader does not count, because it may have been cut off and replaced as a voter. Nor does one
+        that is still fetching history, but this waits for it too.
         """
-        deadline = time.monotonic() + _ELECTION_S_MAX
+        begun_s = time.monotonic()
         while True:
             own, statuses = self.probe(name), [self.probe(other) for other in self.names if other != name]
-            voters = [one for one in statuses if one and one.is_voter and one.history is None]
+            voters = [one for one in statuses if one and one.is_voter]
             voters = [one for one in voters if own is None or own.founding_id in (0, one.founding_id)]
-            by_leader = [[one.name for one in voters if one.leader == leader] for leader in self.names]
-            if len(found := max(by_leader, key=len)) >= needed or len(voters) < needed or time.monotonic() > deadline:
+            copies = [one for one in voters if one.history is None]
+            by_leader = [[one.name for one in copies if one.leader == leader] for leader in self.names]
+            is_late = time.monotonic() - begun_s > (_FETCHING_S_MAX if len(copies) < needed else _ELECTION_S_MAX)
+            if len(found := max(by_leader, key=len)) >= needed or len(voters) < needed or is_late:
                 return found
             time.sleep(_POLL_S)
 

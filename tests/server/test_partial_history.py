@@ -12,15 +12,18 @@ from raftpay.admin.check import check_ledgers
 from raftpay.admin.deep_check import check_deeply
 from raftpay.admin.local_history import known_history, sealed_history
 from raftpay.admin.node_rebuild import put_aside
-from raftpay.admin.probe import is_serving, readiness_problem
+from raftpay.admin.probe import is_serving, probe, readiness_problem
 from raftpay.analytics.export import node_source
 from raftpay.errors import HistoryMissingError, LocalClusterError, MembershipError, NotCommitted
 from raftpay.failover.quorum_loss import make_plan
 from raftpay.health.conditions import evidence_in
 from raftpay.ledger import Transfer, TransferFlag
+from raftpay.local.cluster import LocalCluster
 from raftpay.raft.configurations import new_member
+from raftpay.raft.member_changes import MemberChanges
 from raftpay.server.node import HOLD_VARIABLE, Node
 from raftpay.storage.snapshots import has_summaries
+from tests.lab.sim.mutations.operators import Returns, taken_out
 from tests.server.cluster import STEADY, Cluster, run_scenario, until
 from tests.server.test_members import with_n4
 from tests.server.test_sealing import EXISTS, SIZES, pay, results_of, sealed, statement
@@ -193,14 +196,61 @@ def test_a_node_with_all_history_is_preferred_as_the_leader(run_cluster):
     run_scenario(scenario)
 
 
+def test_a_node_that_has_handed_leadership_back_is_not_asked_again_at_once(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            await refill.cluster.close_node(refill.other)
+            complete, partial = refill.leader.raft, refill.wiped.raft
+            await refill.let_wiped_lead()
+            partial._handover._partial_next_s = 0.0
+            await until(lambda: complete.is_ready and partial._handover._task.done())
+            await refill.let_wiped_lead()  # So does a leader that cannot reach the backup target.
+            await until(lambda: partial.history.complete_among([refill.leader.name]))
+
+            asked, partial._handover._partial_next_s = partial._handover._task, 0.0
+            partial._handover.tick()
+
+            assert partial._handover._task is asked
+
+    run_scenario(scenario)
+
+
+class WatchedCluster(LocalCluster):
+    """A local cluster that only looks at nodes which run in this process."""
+
+    def __init__(self, directory, config):
+        super().__init__(directory)
+        self._config = config
+
+    def probe(self, name):
+        return probe(self.address(name), timeout_s=10)
+
+
+def test_a_local_cluster_wipes_no_node_before_the_others_have_all_history(run_cluster, tmp_path, monkeypatch):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            local, name = WatchedCluster(tmp_path, refill.cluster.config), refill.other.name
+            with monkeypatch.context() as patch:
+                patch.setattr("raftpay.local.cluster._FETCHING_S_MAX", 0.0, raising=False)
+                with pytest.raises(LocalClusterError, match=f"all history, found {refill.leader.name}\\."):
+                    await asyncio.to_thread(local.wipe, name)
+
+            refill.give_back()
+            assert len(await asyncio.to_thread(local._other_copies, name, 2)) == 2, "it waits for the history"
+
+    run_scenario(scenario)
+
+
 def test_the_last_copy_of_history_is_neither_removed_nor_rebuilt(run_cluster):
     async def scenario():
         async with refilling(run_cluster) as refill:
             cluster, last = refill.cluster, refill.leader
             await cluster.close_node(refill.other)
             shutil.rmtree(refill.other.node_config.data)
-            await cluster.start(refill.other.name, sizes=SIZES)
-            await until(lambda: cluster.nodes[refill.other.name].raft.is_voter)
+            # Both get a vote at once, as they would if all three had been restored lazily and one had finished first.
+            with taken_out([Returns(MemberChanges._would_hide_last_copy, False)]):
+                await cluster.start(refill.other.name, sizes=SIZES)
+                await until(lambda: cluster.nodes[refill.other.name].raft.is_voter)
             await refill.let_wiped_lead()
             raft = refill.wiped.raft
             await until(lambda: raft.history.is_known_partial(refill.other.name))
@@ -210,8 +260,12 @@ def test_the_last_copy_of_history_is_neither_removed_nor_rebuilt(run_cluster):
             with pytest.raises(MembershipError, match="last copy of some history"):
                 await refill.wiped.raft.remove_member(last.name)
             await cluster.close_node(last)
-            with pytest.raises(LocalClusterError, match="last copy of the history"):
-                await asyncio.to_thread(put_aside, cluster.config, last.name, leader_within_s=0.0)
+            while True:  # On a busy machine, a survey may miss the leader's answer.
+                with pytest.raises(LocalClusterError) as refusal:
+                    await asyncio.to_thread(put_aside, cluster.config, last.name, leader_within_s=0.0)
+                if "no other node led" not in str(refusal.value):
+                    break
+            assert "last copy of the history" in str(refusal.value)
 
             refill.give_back()
             await cluster.start(last.name, sizes=SIZES)
