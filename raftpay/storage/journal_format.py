@@ -48,7 +48,7 @@ _U64 = struct.Struct("<Q")
 
 REBUILD_ADVICE: Final = (
     "This node does not start. `raftpay node rebuild` moves its data aside; started again, the node fetches everything "
-    "from its peers and votes only once it has it"
+    "from its peers, and `raftpay node ready` succeeds once it has it"
 )
 
 
