@@ -90,9 +90,12 @@ def microseconds(ledger: Ledger, at: QueryContext, operation: Operation[Any, Any
     return (time.process_time() - began) / len(requests) * 1e6
 
 
-def measure(wallets: Wallets, count: int) -> None:
+def measure(wallets: Wallets, folder: Path, count: int) -> None:
     quick = CompiledReplies(wallets.ledger, wallets.archive)
     for name, (operation, make) in wallets.queries().items():
+        # Some machines evict idle pages within a minute.
+        for path in folder.glob("index/*"):
+            path.read_bytes()
         timed = partial(microseconds, wallets.ledger, operation=operation)
         general = timed(QueryContext(0), requests=[make() for _ in range(count // 4)])
         timed(QueryContext(0, quick=quick), requests=[make() for _ in range(count)])
@@ -131,7 +134,7 @@ def main() -> None:
             wallets.fill(size)
             for is_row_major in (True, False) if size == given.transfers[-1] else (False, True):
                 print(f"{size:,} transfers, {use_layout(wallets.archive, Path(folder), is_row_major=is_row_major)}")
-                measure(wallets, given.queries)
+                measure(wallets, Path(folder), given.queries)
         wallets.archive.close()
 
 
