@@ -254,6 +254,8 @@ class SimDisk:
         self._misdirection: tuple[int, Landing, Callable[[str, int], bool]] | None = None
         # `operations` counts the disk changes, so that `interrupt` can fail a given one. `strikes` counts corruptions.
         self.operations = self.strikes = 0
+        # Whether a node has kept derived files in memory because this disk was full. A crash loses those.
+        self.has_spilled = False
         self.crashes = 0
         self._on_delay, self._on_interruption = on_delay, on_interruption
         self._interruption: tuple[int, Exception] | None = None

@@ -18,6 +18,7 @@ from typing import Final
 
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
+from raftpay.history.chain import LOOKUP_SUFFIX
 from raftpay.lab.sim.disk import SimDisk
 from raftpay.lab.sim.instrumented_parts import WatchedJournal
 from raftpay.lab.sim.invariants import RaftInvariants
@@ -66,6 +67,7 @@ class WatchedScrubbing(Scrubber):
         self._found: dict[str, tuple[int, bytes | None]] = {}
         # Recorded as the scrubber starts on a file: the disk's fault count, and whether that file is damaged.
         self._looked = (0, False)
+        self._sim_disk.has_spilled |= isinstance(self._disk, SpillDisk)
 
     @property
     def _sim_disk(self) -> SimDisk:
@@ -88,7 +90,8 @@ class WatchedScrubbing(Scrubber):
         self._invariants.counts.scrub_found += 1
         self._invariants.trace.note("scrub found", self._name, name)
         disk = self._sim_disk
-        if self._looked == (disk.strikes, False):
+        is_lost = disk.has_spilled and name.endswith(LOOKUP_SUFFIX) and not disk.exists(name)
+        if self._looked == (disk.strikes, False) and not is_lost:
             raise self._violated("scrubbing reports only damage", f"calls {name} damaged, and it is not")
         self._found[name] = disk.strikes, disk.undamaged_bytes(name)
 
@@ -151,7 +154,9 @@ class WatchedScrubbing(Scrubber):
 
     def _check_same(self, name: str, right: bytes) -> None:
         file = self._sim_disk.open(name)
-        if file.pread(file.size(), 0) != right:
+        found = file.pread(file.size(), 0)
+        # A columnar lookup file is rebuilt as a row-major one once the cluster has been upgraded.
+        if found != right and (right[:8], found[:8]) != (b"raftpayL", b"raftpayR"):
             raise self._violated("repairs are right", f"reports {name} as repaired, and it differs from before")
 
     def _violated(self, promise: str, what: str) -> ViolationError:
