@@ -107,6 +107,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} is down"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#node_down"
+      - alert: RaftpayHistoryIncomplete
+        expr: >-
+          raftpay_condition{condition="history_incomplete"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} is still fetching history"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#history_incomplete"
       - alert: RaftpaySpareUnusable
         expr: >-
           max by (job) (raftpay_condition{condition="spare_unusable"} == 1)
@@ -282,6 +290,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} is running out of memory"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#memory_filling"
+      - alert: RaftpayLedgerOutgrowsMemory
+        expr: >-
+          raftpay_memory_free_bytes < raftpay_memory_bytes and raftpay_accounts + raftpay_open_holds >= 100000
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the ledger is outgrowing the memory of {{ $labels.instance }}"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#ledger_outgrows_memory"
+      - alert: RaftpayQuotaFilling
+        expr: >-
+          max by (job) (raftpay_condition{condition="quota_filling"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a quota is nearly used up"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#quota_filling"
       - alert: RaftpayClockOff
         expr: >-
           abs(raftpay_clock_offset_seconds) > 5 or abs(raftpay_clock_offset_seconds - on (job) group_left quantile by
