@@ -147,9 +147,9 @@ class ByPython:
 
 
 class ByWrk:
-    warm_up_s = 0.4
-
     def __init__(self, deployment: Deployment) -> None:
+        # Each turn opens new connections. On a busy machine their TLS handshakes take over a second.
+        self.warm_up_s = 2.0 if deployment.token else 0.4
         self._deployment, self._program = deployment, find_program("wrk", "wrk")
         self.servers = {"servers": deployment.pids, "gateway": [deployment.gateway.pid]}
 
