@@ -459,6 +459,13 @@ class LingerBatcher(EventBatcher):
             self._linger_timer = None
         super()._flush()
 
+    def _end(self, shared: SharedRequest) -> None:
+        # Send the next request before the callers of this one wake up, so that the cluster works while they do.
+        self._in_flight.pop(shared, None)
+        if self._queue and not self._in_flight and not self._is_flush_due:
+            self._flush()
+        super()._end(shared)
+
 
 # The most bytes of ids in a shared lookup, about 100 UUIDs. Every node accepts a message of 4096 bytes, however it is
 # configured, and larger batches would gain little. A lookup with more ids gets its own request.

@@ -16,7 +16,7 @@ from typing import Final, Generic, Protocol
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
 from raftpay.client.batchers import BatchedCall, CallResults, EventBatcher
 from raftpay.client.in_doubt import InDoubtIds
-from raftpay.client.outcomes import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
+from raftpay.client.outcomes import TRANSFER_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
@@ -86,8 +86,28 @@ class EventCreation(Generic[Event, ResultKind]):
             # Break the reference cycle call -> exception -> traceback -> this frame -> call.
             call = None
         outcomes = self._outcomes(answers)
-        if outcomes.are_ok:
-            return outcomes
+        return outcomes if outcomes.are_ok else await self._with_refusals(outcomes, events, ends_s)
+
+    async def create_one(self, event: Event) -> tuple[Outcome[ResultKind], CallResults]:
+        """Send one event like `create`, and return its Outcome and the batcher's results. Success needs no Outcomes."""
+        call: BatchedCall | None = None
+        try:
+            self._batcher = batcher = self._open_session().batchers[self.kind.name]
+            call = batcher.send(self._encode(self.kind, [event])[0], self._deadline_s)
+            ends_s, results = call.ends_s, await batcher.finish(call)
+        except (NotCommitted, Rejected) as error:
+            self.check_not_in_doubt(error, [event], sent_before=False)
+            raise
+        finally:
+            call = None  # This breaks the same reference cycle as in `create`.
+        if (number := results[1][0]) in self.kind.results.ok:
+            return Outcome(self.kind.results.members[number], results[0]), results
+        return (await self._with_refusals(self._outcomes([results]), [event], ends_s))[0], results
+
+    async def _with_refusals(
+        self, outcomes: Outcomes[ResultKind], events: Sequence[Event], ends_s: float
+    ) -> Outcomes[ResultKind]:
+        """Complete outcomes of which some are refusals, and forget the ids that are no longer in doubt."""
         outcomes._are_repeats = not self._spends_ids
         if self.kind.results.unknown_in(outcomes.numbers):
             self.mark_in_doubt(events)

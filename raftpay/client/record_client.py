@@ -96,14 +96,11 @@ class _RecordBatcher(LingerBatcher):
         ]
 
 
-class _OutcomesWithRecords(Outcomes[ResultKind]):
-    __slots__ = ("item", "records")
-
-    def __init__(self, table: ResultTable[ResultKind], parts: Sequence[CallResults]) -> None:
-        super().__init__(table, (parts[0][:2],) if len(parts) == 1 else [part[:2] for part in parts])
-        self.records, self.item = parts[0][3:] if parts else (None, None)
-        if isinstance(self.item, int):
-            self._reasons[0] = table.refusal_of(self.item)
+def _outcomes_of(table: ResultTable[ResultKind], parts: Sequence[CallResults]) -> Outcomes[ResultKind]:
+    outcomes = Outcomes(table, [part[:2] for part in parts])
+    if parts and isinstance(reason := parts[0][-1], int):
+        outcomes._reasons[0] = table.refusal_of(reason)
+    return outcomes
 
 
 class _OutcomeWithRecords(TransactionOutcome, frozen=True, gc=False):
@@ -132,15 +129,15 @@ class RecordClient(AsyncClient):
         super().__init__(addresses, **options)
         accounts, transfers, transactions = self.account_creation, self.transfer_creation, self.transaction_creation
         accounts.batcher = transfers.batcher = transactions.batcher = _RecordBatcher
-        accounts._outcomes = partial(_OutcomesWithRecords, accounts.kind.results)
-        transfers._outcomes = partial(_OutcomesWithRecords, transfers.kind.results)
+        accounts._outcomes = partial(_outcomes_of, accounts.kind.results)
+        transfers._outcomes = partial(_outcomes_of, transfers.kind.results)
         transactions._outcomes = _TransactionsWithRecords
 
     async def make_account(
         self, account: Account
     ) -> tuple[Outcome[CreateAccountResult], RecordWithUnits[AccountRecord]]:
-        made = cast("_OutcomesWithRecords[CreateAccountResult]", await self.account_creation.create([account], None))
-        return made[0], (made.item, made.records.units) if made.item else None
+        outcome, (_, _, _, records, item) = await self.account_creation.create_one(account)
+        return outcome, (item, records.units) if item else None
 
     async def change_account(
         self, request: AccountUpdate | OperateRequest
@@ -167,11 +164,10 @@ class RecordClient(AsyncClient):
     async def make_transfer(
         self, sent: Transfer
     ) -> tuple[Outcome[CreateTransferResult], RecordWithUnits[TransferRecord]]:
-        made = cast("_OutcomesWithRecords[CreateTransferResult]", await self.transfer_creation.create([sent], None))
-        outcome, item = made[0], made.item
-        if isinstance(item, list):
-            item = _record_of(sent, item[0], outcome.timestamp, made.records.by)
-        return outcome, (item, made.records.units) if isinstance(item, TransferRecord) else None
+        outcome, (time, _, _, records, item) = await self.transfer_creation.create_one(sent)
+        if type(item) is list:
+            item = _record_of(sent, item[0], time, records.by)
+        return outcome, (item, records.units) if type(item) is TransferRecord else None
 
 
 def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> RecordWithUnits[TransactionRecord]:

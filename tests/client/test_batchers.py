@@ -532,3 +532,29 @@ def test_a_gateways_calls_wait_for_the_request_in_flight_but_not_long_and_not_if
             await asyncio.gather(*holding, return_exceptions=True)
 
     run_unhurried(test())
+
+
+def test_a_gateways_next_request_is_sent_before_the_callers_of_the_last_one_go_on(monkeypatch):
+    monkeypatch.setattr(batchers, "LINGER_S", 3600)
+
+    async def test():
+        async with peers(1) as (node,):
+            client = AsyncClient([node.address])
+            client.transfer_creation.batcher = batchers.LingerBatcher
+
+            async def is_next_sent_after_first():
+                await client.create_transfer(Transfer("h0", "a", "b", 1))
+                return client.transfer_creation._batcher.is_in_flight(["t0"])
+
+            node.script.append(stay_silent)
+            first = asyncio.create_task(is_next_sent_after_first())
+            await node.wait_for_requests(1)
+            second = asyncio.create_task(client.create_transfer(transfer(0)))
+            await asyncio.sleep(0)
+            release(node)
+
+            assert await first
+            assert await second
+            await client.close()
+
+    run_unhurried(test())
