@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -28,7 +29,8 @@ from raftpay.gateway.replies import reply_of
 from raftpay.log import BackgroundHandler, log_through
 from raftpay.wire.limits import raise_file_limit
 from raftpay.wire.loop_thread import new_loop
-from raftpay.wire.tls import NODES_CA, client_tls
+from raftpay.wire.tls import NODES_CA, TlsContext, client_tls
+from raftpay.wire.tls_transport import TlsTransport
 
 _log: Final = logging.getLogger("raftpay.gateway")
 # This logger silences aiohttp, which logs a traceback for each malformed request. Anybody could fill the log that way.
@@ -52,9 +54,9 @@ def nodes_ca_of(certificate: Path | None) -> Path | None:
     return nodes_ca
 
 
-def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
+def tls_context(certificate: Path, key: Path) -> TlsContext:
     """Return a TLS context for serving HTTPS with this certificate and key. Raises ConfigError."""
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(certificate, key, password="")
     except OSError as error:
@@ -65,7 +67,7 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def reload_tls(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def reload_tls(context: TlsContext, certificate: Path, key: Path) -> None:
     """Use a new certificate and key for new connections. If they are invalid, raise ConfigError and keep the old."""
     renewed = tls_context(certificate, key)
     # Switch contexts in the SNI callback, which OpenSSL calls in every handshake, even without a server name.
@@ -148,9 +150,16 @@ class _Connection(web.RequestHandler):
         return reply
 
 
+def _secured(connect: Callable[[], asyncio.Protocol], context: TlsContext) -> TlsTransport:
+    """Begin TLS on a new connection. The event loop's own TLS would take more time for each request."""
+    transport = TlsTransport(connect, context, lambda *_: timer.cancel())
+    timer: asyncio.TimerHandle = asyncio.get_running_loop().call_later(_HANDSHAKE_S_MAX, transport.abort)
+    return transport
+
+
 @contextlib.asynccontextmanager
 async def serving(
-    gateway: Gateway, listener: socket.socket, tls: ssl.SSLContext | None = None, *, grace_s: float
+    gateway: Gateway, listener: socket.socket, tls: TlsContext | None = None, *, grace_s: float
 ) -> AsyncIterator[None]:
     """Serve requests within the block. On exit, close the listener, and give requests in progress `grace_s` to end."""
     limits = gateway.options.limits
@@ -158,18 +167,13 @@ async def serving(
     connections_max = min(limits.connections_max, raise_file_limit() // 2)
     http, loop = web.Server(gateway), asyncio.get_running_loop()
 
-    def connect() -> asyncio.BaseProtocol:
+    def connect() -> asyncio.Protocol:
         """Accept a connection. At the limit, a gateway with tokens evicts another one, and one without refuses."""
         has_room = gateway.has_tokens or len(gateway.connections) < connections_max
         return _Connection(http, gateway, connections_max) if has_room else _Refusal()
 
-    server = await loop.create_server(
-        connect,
-        sock=listener,
-        backlog=_BACKLOG,
-        ssl=tls,
-        ssl_handshake_timeout=None if tls is None else _HANDSHAKE_S_MAX,
-    )
+    accept = connect if tls is None else partial(_secured, connect, tls)
+    server = await loop.create_server(accept, sock=listener, backlog=_BACKLOG)
     try:
         yield
     finally:
@@ -187,7 +191,7 @@ async def serving(
 def serve(
     options: GatewayOptions,
     listener: socket.socket,
-    tls: ssl.SSLContext | None,
+    tls: TlsContext | None,
     *,
     workers: int,
     reload: Callable[[], None] | None = None,
@@ -266,7 +270,7 @@ def _reload(reload: Callable[[], None] | None) -> None:
 def _work(
     gateway: Gateway,
     listener: socket.socket,
-    tls: ssl.SSLContext | None,
+    tls: TlsContext | None,
     lifeline: int | None,
     reload: Callable[[], None] | None,
     *,

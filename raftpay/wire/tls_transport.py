@@ -191,19 +191,23 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _decrypt(self) -> bytes:
         parts = []
-        with contextlib.suppress(ssl.SSLWantReadError):
+        try:
             while part := self._tls.read(_RECORD_BYTES):
                 parts.append(part)
                 # Stop as soon as no data is left, because a further read would raise an exception, which is slow.
-                if not self._incoming.pending and not self._tls.pending():
+                # OpenSSL keeps none, because each read has room for a whole record.
+                if not self._incoming.pending:
                     break
             else:
                 self._has_ended = True
+        except ssl.SSLWantReadError:
+            pass  # The rest of a record has not arrived yet.
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _deliver(self, received: bytes) -> None:
         assert self._protocol is not None
-        self._flush()
+        if self._outgoing.pending:
+            self._flush()
         if received and not self.is_closing():
             self._protocol.data_received(received)
         if self._has_ended:
@@ -263,6 +267,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if name == "peercert":
             # The result is {} if the other side showed no certificate. Only a connection without TLS gives None.
             return self._certificate
+        if name == "sslcontext":
+            return self._context
         return default if self._below is None else self._below.get_extra_info(name, default)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:

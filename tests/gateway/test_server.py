@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.gateway import server
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.ports import free_ports
 from tests.conftest import own_cluster
 from tests.gateway import kills
-from tests.gateway.web import Http, certify, in_process
+from tests.gateway.web import Http, certify, in_process, in_thread
 
 cluster = own_cluster
 
@@ -87,6 +89,20 @@ def test_sighup_loads_a_new_certificate_and_keeps_the_old_one_if_it_is_unusable(
 
         assert {web("GET", "/healthz").status for _ in range(5)} == {200}
         assert "is replaced" not in log.read_text()
+
+
+def test_https_serves_its_own_origin_and_closes_a_connection_whose_handshake_is_late(tmp_path, monkeypatch):
+    context, options = certify(tmp_path), GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"])
+    with in_thread(options, server.tls_context(tmp_path / "crt", tmp_path / "key")) as web:
+        web.context = context
+        with contextlib.closing(web.connect()) as finished:
+            finished.connect()
+            monkeypatch.setattr(server, "_HANDSHAKE_S_MAX", 0.01)
+
+            assert web.raw(b"\x16") == b""
+
+            finished.request("GET", "/healthz", headers={"Origin": web.url})
+            assert finished.getresponse().read() == b"ok\n"
 
 
 @pytest.mark.long

@@ -117,15 +117,15 @@ def _events(lines):
 
 
 @contextlib.contextmanager
-def in_thread(options: GatewayOptions) -> Iterator[Http]:
+def in_thread(options: GatewayOptions, tls=None) -> Iterator[Http]:
     """A gateway in this process."""
     listener, stop = server.listen("127.0.0.1", 0, options, has_https=False), threading.Event()
 
     async def serve():
-        async with server.serving(Gateway(options), listener, grace_s=5):
+        async with server.serving(Gateway(options), listener, tls, grace_s=5):
             await asyncio.to_thread(stop.wait)
 
-    url = server.url_of(listener, has_https=False)
+    url = server.url_of(listener, has_https=tls is not None)
     thread = threading.Thread(target=lambda: asyncio.run(serve()))
     thread.start()
     try:
