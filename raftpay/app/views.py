@@ -1,11 +1,13 @@
 """The JSON form of the ledger's records, which the HTTP API returns and the relay sends."""
 
+from collections.abc import Callable
 from datetime import date
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Annotated, Final, Generic, Self, TypeVar
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, json
 
+from raftpay import native, times
 from raftpay.ledger import (
     AccountFlag,
     AccountRecord,
@@ -19,9 +21,10 @@ from raftpay.ledger.records import AccountStatus, PendingStatus
 from raftpay.ledger.row import ADJUST, PENDING, POST, VOID
 from raftpay.ledger.system_rows import is_successor
 from raftpay.money.units import NO_UNITS, Units, decimals_of
-from raftpay.times import timestamp_of
 
 _OF_HOLDS: Final = PENDING | POST | VOID
+_encode: Final = json.Encoder().encode
+_timestamp_of: Final = native.json_text.timestamp_of if native.IS_COMPILED else times.timestamp_of
 
 Item = TypeVar("Item")
 Sum = Annotated[str, Meta(description="Minor units.")]
@@ -102,7 +105,7 @@ class AccountView(Struct, gc=False):
             record.reference,
             record.metadata,
             record.by,
-            timestamp_of(record.created_at),
+            _timestamp_of(record.created_at),
         )
 
 
@@ -159,15 +162,33 @@ class TransferView(Struct, gc=False):
             record.timeout_s,
             record.pending_status,
             record.by,
-            timestamp_of(record.timestamp),
+            _timestamp_of(record.timestamp),
             record.value_date or UNSET,
             record.hold_id if is_of_hold else UNSET,
             str(record.hold_total) if is_of_hold and (flags & ADJUST or is_successor(flags)) else UNSET,
             UNSET if record.captured is None else str(record.captured),
             UNSET if record.remaining is None else str(record.remaining),
-            timestamp_of(record.expires_at) if record.expires_at else UNSET,
+            _timestamp_of(record.expires_at) if record.expires_at else UNSET,
             UNSET if record.refunded is None else str(record.refunded),
         )
+
+
+def _transfer_json(record: TransferRecord, units: Units) -> bytes:
+    return _encode(TransferView.of(record, units))
+
+
+# This function returns the JSON of a record's TransferView.
+transfer_json: Final[Callable[[TransferRecord, Units], bytes]] = (
+    native.json_text.TransferEncoder(
+        _transfer_json,
+        encode=_encode,
+        names_of=partial(names_of, TransferFlag),
+        decimals_of=decimals_of,
+        of_holds=_OF_HOLDS,
+    ).json_of
+    if native.IS_COMPILED
+    else _transfer_json
+)
 
 
 class TransactionView(Struct, gc=False):
@@ -194,7 +215,7 @@ class TransactionView(Struct, gc=False):
             record.metadata,
             record.reverses,
             record.by,
-            timestamp_of(record.timestamp),
+            _timestamp_of(record.timestamp),
         )
 
 
@@ -230,7 +251,7 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
             change.sequence,
             change.cursor,
             change.kind,
-            timestamp_of(change.time),
+            _timestamp_of(change.time),
             change.by,
             TransferView.of(change.transfer, units) if change.transfer else None,
             transaction,

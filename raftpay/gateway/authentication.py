@@ -30,6 +30,7 @@ from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError, Rejected
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import ProblemError, problem
+from raftpay.gateway.routes import header_names
 from raftpay.log import log_line
 
 _BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
@@ -45,11 +46,11 @@ def token_of(request: web.BaseRequest) -> str:
 
 @lru_cache(maxsize=16)
 def _is_local(host: str) -> bool:
-    found = _HOST.fullmatch(host)
+    found = _HOST.fullmatch(host.lower())
     return found is not None and is_loopback(found[1] or found[2])
 
 
-def check_local(request: web.BaseRequest) -> None:
+def _check_local(request: web.BaseRequest) -> None:
     headers = request.headers
     host = headers.get(hdrs.HOST, "localhost").lower()
     if not _is_local(host):
@@ -69,7 +70,7 @@ def check_local(request: web.BaseRequest) -> None:
 Network = IPv4Network | IPv6Network
 
 _log: Final = logging.getLogger("raftpay.gateway")
-_PROXY_HEADERS: Final = (
+_PROXY_HEADERS: Final = header_names(
     hdrs.X_FORWARDED_FOR,
     hdrs.X_FORWARDED_HOST,
     hdrs.X_FORWARDED_PROTO,
@@ -77,6 +78,8 @@ _PROXY_HEADERS: Final = (
     hdrs.VIA,
     "X-Real-IP",
 )
+# A request that has none of these headers shows no sign of a proxy or a browser.
+_SIGNS: Final = (*_PROXY_HEADERS, *header_names(hdrs.ORIGIN, "Sec-Fetch-Site"))
 _WITH_PORT: Final = re.compile(r"\[(.*)\](?::[0-9]+)?|([0-9.]+):[0-9]+")
 _HOPS_MAX: Final = 16
 _WARN_EVERY_S: Final = 60.0
@@ -110,13 +113,21 @@ def _try_address(text: str) -> IPv4Address | IPv6Address | None:
     return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
 
 
-class ExposureWarning:
-    """Logs a warning if a gateway without tokens seems to be behind a proxy, which would expose it to the network."""
+class LocalGuard:
+    """Protects a gateway without tokens. It refuses foreign pages, and warns of a proxy, which would expose it."""
 
     def __init__(self) -> None:
         self._next_s = 0.0
 
-    def look_at(self, request: web.BaseRequest) -> None:
+    def check(self, request: web.BaseRequest) -> None:
+        """Raise ProblemError if the request may come from a foreign page."""
+        headers = request.headers
+        has_signs = request.version == HttpVersion10 or not headers.keys().isdisjoint(_SIGNS)
+        if has_signs or not _is_local(headers.get(hdrs.HOST, "")):
+            self._warn_of_proxy(request)
+            _check_local(request)
+
+    def _warn_of_proxy(self, request: web.BaseRequest) -> None:
         # HTTP/1.0 counts as a sign of a proxy, because by default nginx uses it and adds no forwarding header.
         sign = "HTTP/1.0" if request.version == HttpVersion10 else ""
         for name in filter(request.headers.__contains__, _PROXY_HEADERS):

@@ -17,7 +17,7 @@ from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnkn
 from raftpay.gateway import authentication, request_parser
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.api.changes import try_outage_event
-from raftpay.gateway.authentication import ExposureWarning, Network, source_of
+from raftpay.gateway.authentication import LocalGuard, Network, source_of
 from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
@@ -86,7 +86,7 @@ class Gateway:
         # could fill the common limit, and block valid tokens.
         self._unauthenticated = FairShare()
         self.connections: Final = ConnectionsByToken()
-        self._admission, self._exposure = AdmittedLineage(options.lineage), ExposureWarning()
+        self._admission, self._local_guard = AdmittedLineage(options.lineage), LocalGuard()
         self._request_log = RequestLog(options.trusted_proxies, logs_all=options.has_access_log)
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -138,8 +138,7 @@ class Gateway:
     async def _answer(self, request: web.BaseRequest, path: str, request_id: str) -> web.StreamResponse:
         method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
-            self._exposure.look_at(request)
-            authentication.check_local(request)
+            self._local_guard.check(request)
         if not path.startswith("/v1/"):
             if path == "/metrics" and method in ("GET", "HEAD"):
                 return await self._metrics(request, authentication.token_of(request) if has_tokens else "")
@@ -148,18 +147,21 @@ class Gateway:
         if (route := methods.get(method)) is None:
             return reply_to_other(method, methods)
         token = authentication.token_of(request) if has_tokens else ""
-        is_write = route.method != "GET" and route.writes_ledger
-        lineage = request_parser.lineage_of(request, self._admission.lineage) if is_write else None
+        lineage = self._admission.lineage if route.is_write else None
+        if (has_options := request_parser.has_options(request)) and lineage is not None:
+            lineage = request_parser.lineage_of(request, lineage)
         try:
             # Validate the token before reading the body, so that unauthenticated callers cannot fill the memory.
             if token not in self._clients.logins.accepted:
                 await self._log_in(request, token)
-            if has_tokens and request.transport is not None:
-                self.connections.assign(request.transport, token)
+            if has_tokens and (transport := request.transport) is not None:
+                self.connections.assign(transport, token)
             if not self._requests.try_add(token, 1, self.options.limits.connections_max):
                 raise _busy()
             try:
-                work = self._serve(request, route, id_, token, lineage=lineage, request_id=request_id)
+                work = self._serve(
+                    request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
+                )
                 return await (self._time.run(token, work) if has_tokens else work)
             finally:
                 self._requests.add(token, -1)
@@ -194,7 +196,15 @@ class Gateway:
             self._unauthenticated.add(source, -1)
 
     async def _serve(
-        self, request: web.BaseRequest, route: Route, id_: str, token: str, *, lineage: int | None, request_id: str
+        self,
+        request: web.BaseRequest,
+        route: Route,
+        id_: str,
+        token: str,
+        *,
+        lineage: int | None,
+        request_id: str,
+        has_options: bool,
     ) -> web.StreamResponse:
         clients, limits = self._clients, self.options.limits
         client = (cached := clients.try_get(token, lineage)) or clients.reader(token)
@@ -202,10 +212,6 @@ class Gateway:
         if lineage is not None and (roles := client.known.roles) and roles.isdisjoint(route.roles):
             needed = " or ".join(route.roles)
             raise problem("role", f"{token.partition('.')[0]} may not write this: that requires the role {needed}")
-        if request.headers.get("If-Match", "*") != "*":
-            raise problem(
-                "precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match"
-            )
         call = ApiCall(
             request,
             id_,
@@ -216,25 +222,30 @@ class Gateway:
             self._unread_bytes,
             token,
             self._admission.lineage,
-            is_repeat=lineage is not None and request_parser.is_repeat(request),
         )
+        if has_options:
+            request_parser.check_unconditional(request)
+            call.is_repeat = lineage is not None and request_parser.is_repeat(request)
         if request_id:
             call.headers[REQUEST_ID] = request_id
-        length = self._reserve(call, route) if (has_body := "body" in route.types) else 0
+        length = self._reserve(call, route) if route.has_body else 0
         clients.hold(client)
         try:
-            given = request_parser.arguments_of(request, route)
-            if has_body:
+            has_arguments = route.has_key_or_query or "?" in request.raw_path
+            given = request_parser.arguments_of(request, route) if has_arguments else {}
+            if route.has_body:
                 data = await request_parser.read_body(request, length, limits.body_s_max)
                 given["body"] = data if route.decoder is None else request_parser.decode_body(data, route.decoder)
             if lineage is None:
                 reply = await route.handler(call, **given)
             else:
-                handler = partial(_with_backup, route) if request_parser.waits_for_backup(request) else route.handler
+                waits = has_options and request_parser.waits_for_backup(request)
+                handler = partial(_with_backup, route) if waits else route.handler
                 reply = await self._write(call, handler, given, lineage, has_writer=cached is not None)
-            if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
-                return reply
-            reply = reply if type(reply) is bytes else _encode(reply)
+            if type(reply) is not bytes:
+                if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
+                    return reply
+                reply = _encode(reply)
             if len(reply) > SHORT_BYTES:
                 return await _send_long(call, route, reply)
             return reply_with(call, route.gives, reply)

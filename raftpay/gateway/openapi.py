@@ -149,7 +149,7 @@ def _operation(route: Route, schema_of: dict[object, Json], components: dict[str
         replayed = {REPLAYED: {"schema": {"const": "true"}}}
         responses["200"] = {"description": "Created by an earlier request", "headers": replayed, "content": reply}
         responses["201"] = {"description": "Created", "content": reply}
-    if route.method != "GET" and route.writes_ledger:
+    if route.is_write:
         for response in responses.values():
             response["headers"] = response.get("headers", {}) | _ECHOES
     responses |= {str(status): {"$ref": f"#/components/responses/{status}"} for status in _statuses()}

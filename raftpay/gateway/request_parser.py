@@ -9,10 +9,11 @@ from typing import Any, Final, TypeVar, get_origin
 import msgspec
 from aiohttp import hdrs, web
 
+from raftpay import native
 from raftpay.gateway.fields import OWN_IDS
 from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import ProblemError, problem
-from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, REPEAT, WAIT, Route
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, REPEAT, WAIT, Route, header_names
 from raftpay.ledger.types import ID_LENGTH_MAX
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
@@ -21,6 +22,7 @@ _PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place
 _NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
 # Finds an unescaped + before a UTC offset. In a query + means a space, so 2026-01-31+01:00 would be read as 1 a.m.
 _BARE_OFFSET: Final = re.compile(r"[?&](from|to|at)=[^&]*\+(?:0[0-9]|1[0-4])(?::?[0-9]{2})?(?:&|$)")
+_OPTIONS: Final = header_names(LINEAGE, REPEAT, WAIT, hdrs.IF_MATCH)
 _AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
 # So many query strings of at most this length are remembered with their meaning, because callers repeat a few of them.
@@ -63,6 +65,16 @@ def key_of(request: web.BaseRequest) -> str:
         )
     quoted = _QUOTED.fullmatch(given[0])
     return check_id(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else given[0], IDEMPOTENCY_KEY)
+
+
+def has_options(request: web.BaseRequest) -> bool:
+    """Return whether the request has any header that changes how it is carried out. Most requests have none."""
+    return not request.headers.keys().isdisjoint(_OPTIONS)
+
+
+def check_unconditional(request: web.BaseRequest) -> None:
+    if request.headers.get(hdrs.IF_MATCH, "*") != "*":
+        raise problem("precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match")
 
 
 def lineage_of(request: web.BaseRequest, default: int) -> int:
@@ -174,8 +186,8 @@ def _check_media_type(given: str, route: Route) -> None:
 
 async def read_body(request: web.BaseRequest, bytes_max: int, timeout_s: float) -> bytes:
     try:
-        if request.content.is_eof():
-            data = request.content.read_nowait()
+        if (content := request.content).is_eof():
+            data = content.read_nowait()
         else:
             async with asyncio.timeout(timeout_s):
                 data = await _wait_body(request, bytes_max)
@@ -209,28 +221,13 @@ def _check_unique_keys(pairs: list[tuple[str, Any]]) -> None:
 
 
 _check_keys: Final = json.JSONDecoder(object_pairs_hook=_check_unique_keys).decode
-_decode_any: Final = msgspec.json.Decoder().decode
-_encode: Final = msgspec.json.Encoder().encode
-_QUOTE: Final = ord('"')
-
-
-def _may_repeat_keys(data: bytes) -> bool:
-    """Return False if no object in this JSON has a key twice. This is several times faster than `_check_keys`.
-
-    Decoding keeps only one of two equal keys, so encoding the result gives fewer quotation marks than there were. Only
-    a mark that is written as an escape sequence could make up for those.
-    """
-    try:
-        return data.find(rb"\u0022") >= 0 or _encode(_decode_any(data)).count(_QUOTE) != data.count(_QUOTE)
-    except msgspec.ValidationError:  # A number is out of range.
-        return True
 
 
 def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
     """Decode a JSON body, refusing duplicate keys. The decoder runs first, and rejects overly deep nesting."""
     try:
         body = decoder.decode(data)
-        if _may_repeat_keys(data):
+        if not native.IS_COMPILED or native.json_text.may_repeat_keys(data):
             _check_keys(data.decode())
     except msgspec.ValidationError as error:
         raise _malformed(error) from error

@@ -6,7 +6,7 @@ A handler's signature is its only declaration. Request decoding and the OpenAPI 
     async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
 
 `query` and `body` are structs, a parameter `key` requires an Idempotency-Key header, and the docstring describes the
-operation.
+operation. A handler that returns encoded JSON names its type with `Documented`.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from typing import Any, Final, get_type_hints
 from urllib.parse import unquote
 
 import msgspec
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ConfigError
@@ -38,6 +38,18 @@ HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosnif
 _WRITE_S_MAX: Final = 60.0
 
 Handler = Callable[..., Awaitable[object]]
+
+
+def header_names(*names: str) -> tuple[str, ...]:
+    """Return the names as the type of aiohttp's own header names, which it need not put in lower case to look up."""
+    return tuple(map(type(hdrs.HOST), names))
+
+
+@dataclass(frozen=True)
+class Documented:
+    """Annotates the return type of a handler that encodes its reply, with the type that the OpenAPI document shows."""
+
+    kind: object
 
 
 class HeadAnswered(Exception):
@@ -121,24 +133,42 @@ class Route:
     is_bulk: bool = False
     creates: bool = False
     is_described: bool = True
-    # False for a POST that does not write to the ledger, and so works even if no node answers.
-    writes_ledger: bool = True
     # A write needs one of these roles. The nodes enforce that; the gateway checks too, to avoid reading the body.
     roles: tuple[str, ...] = ("payer",)
     # Further statuses that have the same body as 200, each with its description.
     other_replies: dict[int, str] = field(default_factory=dict)
     # The type annotations of the handler, by parameter name.
     types: dict[str, Any] = field(default_factory=dict)
+    # `route` works out the remaining fields once, because every request needs them.
     decoder: msgspec.json.Decoder[Any] | None = None
+    has_body: bool = False
+    has_key_or_query: bool = False
+    is_write: bool = False
 
 
-def route(method: str, path: str, **options: Any) -> Callable[[Handler], Route]:
-    """Return a decorator that makes a handler a Route. A path may have one `{id}`, which must be its third segment."""
+def route(method: str, path: str, *, writes_ledger: bool = True, **options: Any) -> Callable[[Handler], Route]:
+    """Return a decorator that makes a handler a Route. A path may have one `{id}`, which must be its third segment.
+
+    `writes_ledger` is False for a POST that does not write to the ledger, and so works even if no node answers.
+    """
 
     def declare(handler: Handler) -> Route:
         types = get_type_hints(handler, include_extras=True)
         decoder = msgspec.json.Decoder(types["body"]) if types.get("body", bytes) is not bytes else None
-        return Route(method, path, handler, types=types, decoder=decoder, **options)
+        for note in getattr(types["return"], "__metadata__", ()):
+            if isinstance(note, Documented):
+                types["return"] = note.kind
+        return Route(
+            method,
+            path,
+            handler,
+            types=types,
+            decoder=decoder,
+            has_body="body" in types,
+            has_key_or_query="key" in types or "query" in types,
+            is_write=method != "GET" and writes_ledger,
+            **options,
+        )
 
     return declare
 
@@ -162,7 +192,7 @@ def check_prefix(text: str) -> str:
 def path_of(target: str, prefix: str) -> str:
     """Return the path of a request's URL, without the query and without the --path-prefix if it is present."""
     path = target.partition("?")[0]
-    if not path.startswith("/"):
+    if path[:1] != "/":
         path = _ABSOLUTE_FORM.sub("/", path)
     return path[len(prefix) :] if prefix and f"{path}/".startswith(f"{prefix}/") else path
 

@@ -1,7 +1,7 @@
-"""The optional Cython extensions that speed up the ledger and its history on disk.
+"""The optional Cython extensions that speed up the ledger, its history on disk, and the gateway.
 
 applying.pyx applies transfers from the log to the ledger's columns. sealing.pyx writes those columns to files.
-paging.pyx reads rows from those files and from memory into replies.
+paging.pyx reads rows from those files and from memory into replies. json_text.pyx writes the gateway's JSON.
 
 Without them, Python code does the same work several times more slowly. Set RAFTPAY_PURE=1 to switch them off.
 """
@@ -26,10 +26,10 @@ def is_current(name: str, crc: int) -> bool:
 IS_COMPILED = False
 if not os.environ.get("RAFTPAY_PURE"):
     try:
-        from raftpay.native import applying, paging, sealing
+        from raftpay.native import applying, json_text, paging, sealing
         from raftpay.native.applying import IdRows, InternedTexts, Names, Texts
     except ImportError:
         pass  # The extensions were not built, or not for this machine, so the Python code is used.
     else:
-        _CRCS = {"applying": applying.SOURCE_CRC, "paging": paging.SOURCE_CRC, "sealing": sealing.SOURCE_CRC}
-        IS_COMPILED = all(map(is_current, _CRCS, _CRCS.values()))
+        _MODULES = {"applying": applying, "json_text": json_text, "paging": paging, "sealing": sealing}
+        IS_COMPILED = all(is_current(name, module.SOURCE_CRC) for name, module in _MODULES.items())

@@ -35,6 +35,18 @@ def test_a_key_that_stands_twice_is_found_however_it_is_written():
     assert [*filter(is_refused, texts)] == [*filter(has_twice, texts)] != texts
 
 
+@pytest.mark.parametrize(("depth", "count"), [(1, 2), (1, 127), (1, 128), (1, 300), (16, 2), (17, 2), (40, 9)])
+def test_a_key_that_stands_twice_is_found_among_many_keys_and_around_nested_objects(depth, count):
+    pairs = "".join(f'"k{number}": "}}{{", ' for number in range(count))
+    nested = '{"k0": ' * (depth - 1) + "0" + "}" * (depth - 1)
+    decoder = msgspec.json.Decoder()
+
+    assert len(request_parser.decode_body(f'{{{pairs}"in": {nested}, "last": 1}}'.encode(), decoder)) == count + 2
+    for again in ("k0", "in"):
+        with pytest.raises(ProblemError, match=f"'{again}' stands twice"):
+            request_parser.decode_body(f'{{{pairs}"in": {nested}, "{again}": 1}}'.encode(), decoder)
+
+
 def test_a_remembered_query_is_used_only_for_the_same_parameters_of_the_same_route():
     def parsed(target, kind):
         return request_parser.query_of(make_mocked_request("GET", target), kind)

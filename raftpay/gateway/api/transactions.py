@@ -9,7 +9,7 @@ from raftpay.app.views import TransactionView
 from raftpay.client import TransactionOutcome
 from raftpay.client.record_client import returned_transaction
 from raftpay.client.transactions import closing_legs
-from raftpay.gateway.api.transfers import AnyTransferBody, as_first_reply
+from raftpay.gateway.api.transfers import AnyTransferBody
 from raftpay.gateway.fields import Id, Metadata, SignedAmount, ValueDate
 from raftpay.gateway.handlers import ApiInput, check_outcome, read_back, record_view, require_record
 from raftpay.gateway.problems import ProblemError
@@ -74,7 +74,9 @@ async def _reply(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) 
         raise
     returned = returned_transaction(sent, outcome)
     view = TransactionView.of(*returned or await read_back(call, call.client.lookup_transactions, sent.id))
-    view.legs = [*map(as_first_reply, view.legs)]
+    for leg in view.legs:
+        # A retry gets the same reply as the first request, even after a refund.
+        leg.refunded = leg.refunded and "0"
     return view
 
 

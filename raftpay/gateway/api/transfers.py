@@ -2,12 +2,12 @@
 
 from typing import Annotated, Final, Literal
 
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, Raw, UnsetType, structs
 
 from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
-from raftpay.app.view_cache import views_of
-from raftpay.app.views import PageOf, TransferView
+from raftpay.app.view_cache import units_for
+from raftpay.app.views import PageOf, TransferView, transfer_json
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -34,7 +34,7 @@ from raftpay.gateway.handlers import (
     require_record,
 )
 from raftpay.gateway.problems import Problem, ProblemError, problem
-from raftpay.gateway.routes import ApiCall, route
+from raftpay.gateway.routes import ApiCall, Documented, route
 from raftpay.ledger import (
     AccountQuery,
     HoldsQuery,
@@ -47,6 +47,8 @@ from raftpay.ledger import (
 
 _ALL_TIME: Final = Period()
 
+TransferJson = Annotated[bytes, Documented(TransferView)]
+TransferPageJson = Annotated[PageOf[Raw], Documented(PageOf[TransferView])]
 Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
 
@@ -72,6 +74,21 @@ class _Payment(_Details, frozen=True):
 
 class NewTransfer(_Payment, frozen=True, kw_only=True):
     flags: tuple[Literal["balancing_debit", "balancing_credit", "forced"], ...] = ()
+
+    def transfer(self, id_: str) -> Transfer:
+        """Return what `transfer_of` makes of these fields. Without flags or a date, that takes a third of its time."""
+        if self.flags or self.value_date:
+            return transfer_of(self.fields(id=id_))
+        return Transfer(
+            id_,
+            self.debit_account,
+            self.credit_account,
+            int(self.amount),
+            code=int(self.code),
+            reference=self.reference,
+            currency=self.currency or "",
+            metadata=self.metadata or None,
+        )
 
 
 class Payout(ApiInput, frozen=True):
@@ -160,52 +177,46 @@ def correct_advice(refusal: Problem, sent: Transfer) -> None:
         refusal.retry = "new_id"
 
 
-def as_first_reply(view: TransferView) -> TransferView:
-    """Reset `refunded` to zero, so that a retry gets the same reply as the first request, even after a refund."""
-    view.refunded = view.refunded and "0"
-    return view
-
-
-async def _make(call: ApiCall, transfer: Transfer) -> TransferView:
+async def _make(call: ApiCall, transfer: Transfer) -> TransferJson:
     outcome, returned = await call.client.make_transfer(transfer)
     try:
         check_outcome(call, outcome)
     except ProblemError as error:
         correct_advice(error.problem, transfer)
         raise
-    return as_first_reply(
-        TransferView.of(*returned or await read_back(call, call.client.lookup_transfers, transfer.id))
-    )
+    record, units = returned or await read_back(call, call.client.lookup_transfers, transfer.id)
+    # A retry gets the same reply as the first request, even after a refund.
+    return transfer_json(structs.replace(record, refunded=0) if record.refunded else record, units)
 
 
 @route("PUT", "/v1/transfers/{id}", creates=True)
-async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferView:
+async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferJson:
     """Move money.
 
     A transfer with the flag `forced` is not declined by any limit or freeze. It needs a token with the right `force`.
     """
-    return await _make(call, transfer_of(body.fields(id=call.id)))
+    return await _make(call, body.transfer(call.id))
 
 
 @route("POST", "/v1/transfers", creates=True)
-async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferView:
+async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferJson:
     """Move money, with the id in a header."""
-    return await _make(call, transfer_of(body.fields(id=key)))
+    return await _make(call, body.transfer(key))
 
 
 @route("GET", "/v1/transfers/{id}")
-async def get_transfer(call: ApiCall) -> TransferView:
+async def get_transfer(call: ApiCall) -> TransferJson:
     """Get a transfer or a hold.
 
     A 404 does not prove that an earlier request has failed. To find out for certain, send that request again.
     """
     return await record_view(
-        call, TransferView.of, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
+        call, transfer_json, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
     )
 
 
 @route("POST", "/v1/transfers/{id}/reverse", creates=True)
-async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferView:
+async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Send a transfer back, whole or in part.
 
     The flag `take_rest`, instead of an amount, reverses what earlier reversals have left. The flag `forced` reverses
@@ -215,7 +226,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
 
 
 @route("POST", "/v1/accounts/{id}/empty", creates=True)
-async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
+async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferJson:
     """Pay out an account's balance.
 
     Money that is reserved by holds stays in the account, and the overdraft is never drawn, so the amount may be 0.
@@ -224,7 +235,7 @@ async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
 
 
 @route("GET", "/v1/holds")
-async def list_holds(call: ApiCall, query: OpenHolds) -> PageOf[TransferView]:
+async def list_holds(call: ApiCall, query: OpenHolds) -> TransferPageJson:
     """List the open holds.
 
     Holds are in the order in which they were last changed, so a hold that changes meanwhile can appear on two pages.
@@ -236,22 +247,22 @@ async def list_holds(call: ApiCall, query: OpenHolds) -> PageOf[TransferView]:
 
 
 @route("PUT", "/v1/holds/{id}", creates=True)
-async def put_hold(call: ApiCall, body: NewHold) -> TransferView:
+async def put_hold(call: ApiCall, body: NewHold) -> TransferJson:
     """Reserve money."""
     return await _make(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
 @route("GET", "/v1/holds/{id}")
-async def get_hold(call: ApiCall) -> TransferView:
+async def get_hold(call: ApiCall) -> TransferJson:
     """Get a hold with its `pending_status`, `captured` and `remaining`."""
     record = require_record(await call.client.lookup_transfers([call.id]), "hold", call.id)
     if not record.pending_status:
         raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
-    return await record_view(call, TransferView.of, record)
+    return await record_view(call, transfer_json, record)
 
 
 @route("POST", "/v1/holds/{id}/post", creates=True)
-async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
+async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Capture a hold, whole or in part.
 
     The rest is released, unless you give the flag `keep_rest`. With `forced`, the amount may exceed the hold.
@@ -260,7 +271,7 @@ async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
 
 
 @route("POST", "/v1/holds/{id}/adjust", creates=True)
-async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferView:
+async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson:
     """Raise, lower or extend a hold.
 
     The hold keeps its id, and a refusal leaves it unchanged. The reply is the adjustment: `hold_total` is the new
@@ -274,13 +285,13 @@ async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferView
 
 
 @route("POST", "/v1/holds/{id}/void", creates=True)
-async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
+async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Release a hold."""
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
 
 
 @route("GET", "/v1/transfers")
-async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[TransferView]:
+async def list_transfers(call: ApiCall, query: TransferSearch) -> TransferPageJson:
     """List or search transfers.
 
     `reference` and `metadata` use an index, and match exactly.
@@ -303,7 +314,7 @@ async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[Transfe
 
 
 @route("GET", "/v1/accounts/{id}/transfers")
-async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> PageOf[TransferView]:
+async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> TransferPageJson:
     """List an account's transfers and holds."""
     period = await _period_in_zone(call, query)
     paging = query.limit, query.newest_first, query.cursor
@@ -320,5 +331,6 @@ async def _period_in_zone(call: ApiCall, query: PeriodParams | TransferSearch) -
     return period_of(*await in_zone(call, query.zone, query.since, query.until))
 
 
-async def _page_of(call: ApiCall, page: Page[TransferRecord]) -> PageOf[TransferView]:
-    return PageOf(await views_of(call.client, TransferView.of, page.items), page.cursor or None)
+async def _page_of(call: ApiCall, page: Page[TransferRecord]) -> TransferPageJson:
+    units = await units_for(call.client, {record.currency for record in page.items})
+    return PageOf([Raw(transfer_json(record, units)) for record in page.items], page.cursor or None)
