@@ -1,5 +1,6 @@
 """Builds the gateway's HTTP replies: short replies, error replies, and streamed file downloads."""
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncGenerator, Iterable
@@ -73,6 +74,9 @@ class _ShortReply(web.StreamResponse):
         self._whole = self._whole.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
 
     async def prepare(self, request: web.BaseRequest) -> None:
+        # Let the other requests of this batch build their replies first. Each write wakes its reader, which may take
+        # over the core, so doing the writes together saves processor time on both sides.
+        await asyncio.sleep(0)
         transport = request.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the caller has gone")
