@@ -459,9 +459,9 @@ class BackupHistory:
         """
         if not self.states and self.damage:
             raise CorruptionError(self.damage[0])
-        return self._recipe(index, index)
+        return self.recipe_from(index, index)
 
-    def _recipe(self, index: int, start_max: int) -> RestoreRecipe:
+    def recipe_from(self, start_max: int, index: int) -> RestoreRecipe:
         """Return a recipe for entry `index` from the newest snapshot at or before `start_max`, if there is one."""
         found = self.reach_from(start_max, index)
         if found.index < index:
@@ -469,7 +469,7 @@ class BackupHistory:
                 f"the ledger after entry {index:,} cannot be rebuilt: entry {found.index + 1:,} is in no backup. The "
                 f"last entry before it that can be restored is {found.index:,}"
             )
-        older = None if found.snapshot is None else partial(self._recipe, index, found.snapshot.index - 1)
+        older = None if found.snapshot is None else partial(self.recipe_from, found.snapshot.index - 1, index)
         return replace(found, index=index, older=older)
 
 

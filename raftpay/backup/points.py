@@ -8,7 +8,7 @@ up in the sealed files, and stands for the transfer's timestamp.
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -112,7 +112,10 @@ class _PointSearch:
         self._backups, self._history, self._states = backups, history, backups.state_list(history)
         # The first damaged snapshot that the search has passed over. It is reported if the search then fails.
         self._damage: CorruptionError | None = None
-        self._try_head = cache(self._try_read_head)
+        # The beginning of each snapshot that was looked at, or None if the snapshot or one of its files is damaged.
+        self._heads: dict[SnapshotObject, tuple[Epoch, LedgerHead] | None] = {}
+        # The sealed files that are known not to have the transfer.
+        self._searched: set[StateFile] = set()
 
     # ---- by time
 
@@ -150,10 +153,13 @@ class _PointSearch:
 
         states = self._states
         place = states.first(is_old_enough, states.first(lambda state: state.taken_ns <= time_ns))
-        found, newer = states.at(place), (states.at(at) for at in reversed(range(place)))
-        start = 0 if found is None else found.start
-        after = (one.start for one in newer if one and one.snapshot and self._try_head(one.snapshot))
-        return self._history.reach_from(start, next((index for index in after if index > start), self._history.end))
+        start = 0 if (found := states.at(place)) is None else found.start
+        for newer in map(states.at, reversed(range(place))):
+            if newer and newer.snapshot and newer.start > start and self._try_head(newer.snapshot):
+                if not is_old_enough(newer):
+                    return self._history.reach_from(start, newer.start)
+                start = newer.start  # A damaged snapshot has led the search past this one.
+        return self._history.reach_from(start, self._history.end)
 
     def _not_reached(self, recipe: RestoreRecipe) -> str:
         if not recipe.index:
@@ -162,6 +168,11 @@ class _PointSearch:
             f"there is no such point in the backups: from entry {recipe.first:,} on they reach to {recipe.index:,}, "
             "which is before it. "
         ) + (self._history.cut_off.capitalize() or "Restore without a point in time to have all that was backed up")
+
+    def _try_head(self, snapshot: SnapshotObject) -> tuple[Epoch, LedgerHead] | None:
+        if snapshot not in self._heads:
+            self._heads[snapshot] = self._try_read_head(snapshot)
+        return self._heads[snapshot]
 
     def _try_read_head(self, snapshot: SnapshotObject) -> tuple[Epoch, LedgerHead] | None:
         """Download only the beginning of a snapshot, and return what it says. Returns None if it is damaged."""
@@ -188,8 +199,7 @@ class _PointSearch:
 
     def recipe_before(self, transfer_id: str, downloads: RealDisk, *, is_lazy: bool) -> RestoreRecipe:
         """Return the recipe for the ledger before this transfer. What is downloaded stays in `downloads`, by digest."""
-        recipe = self._stretch(lambda _: True, self._history.last_ns)
-        row = None if recipe.snapshot is None else self._try_find(recipe.snapshot, transfer_id, downloads, is_lazy)
+        recipe, row = self._look_up(transfer_id, downloads, is_lazy)
         if row is not None and not row.flags & TransferFlag.IMPORTED and " " not in transfer_id:
             return self._history.recipe(self.first_entry_after(row.timestamp - 1).index - 1)
         # Only a replay can tell which entry made a transfer that is in no snapshot, or that has an older timestamp.
@@ -197,7 +207,21 @@ class _PointSearch:
             recipe = self._stretch(lambda head: head.movements <= row.number, row.timestamp)
         if recipe.index < recipe.first:
             raise self._damage or Rejected(self._not_reached(recipe))
-        return replace(recipe, before=(transfer_id, self._not_reached(recipe)))
+        older = partial(self._history.recipe_from, recipe.first - 2, recipe.index) if recipe.snapshot else None
+        return replace(recipe, before=(transfer_id, self._not_reached(recipe)), older=older)
+
+    def _look_up(self, transfer_id: str, downloads: RealDisk, is_lazy: bool) -> tuple[RestoreRecipe, _FoundRow | None]:
+        """Return the recipe from the newest snapshot that can be searched, and the transfer if it is in there."""
+        while (snapshot := (recipe := self._stretch(lambda _: True, self._history.last_ns)).snapshot) is not None:
+            if self._damage is not None and self._try_head(snapshot) is None:
+                raise self._damage
+            try:
+                return recipe, self._try_find(snapshot, transfer_id, downloads, is_lazy)
+            except CorruptionError as error:
+                self._damage, self._heads[snapshot] = self._damage or error, None
+                if downloads.exists(snapshot.digest):
+                    downloads.remove(snapshot.digest)
+        return recipe, None
 
     def _try_find(
         self, snapshot: SnapshotObject, transfer_id: str, downloads: RealDisk, is_lazy: bool
@@ -217,6 +241,7 @@ class _PointSearch:
             for sealed, data in zip(some, self._contents(some, downloads), strict=True):
                 if (row := _try_find_in_file(store, sealed.name, data, transfer_id)) is not None:
                     return row
+                self._searched.add(sealed)
         return None
 
     def _files_with(self, files: list[StateFile], transfer_id: str, downloads: RealDisk) -> list[StateFile]:
@@ -229,7 +254,8 @@ class _PointSearch:
             else:
                 outlines = map(decode_outline, decode_summary(file.name, data))
                 ruled_out.update(one.manifest.number for one in outlines if not is_any_within(wanted, one.ids))
-        found = (file for file in named if is_segment_file(file.name) and f"-{TRANSFERS.name}." in file.name)
+        unsearched = set(named) - self._searched
+        found = (file for file in unsearched if is_segment_file(file.name) and f"-{TRANSFERS.name}." in file.name)
         return sorted((file for file in found if number_in(file.name) not in ruled_out), key=lambda file: file.name)
 
     def _contents(self, files: list[StateFile], downloads: RealDisk) -> list[bytes]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.backup import catalog
+from raftpay.backup import catalog, objects
 from raftpay.backup.catalog import list_paged
 from raftpay.backup.points import index_at, rebuild_before
 from raftpay.backup.rebuild import rebuild_ledger
@@ -47,7 +47,8 @@ def at(store: FolderStore, time_ns: int) -> int:
 
 def before(store: FolderStore, transfer_id: str, scratch: Path) -> tuple[int, str]:
     backups = BackupRepository(store)
-    with rebuild_before(backups, backups.history(CLUSTER, is_whole=False), transfer_id, scratch, SIZES) as state:
+    history = backups.history(CLUSTER, is_whole=False)
+    with rebuild_before(backups, history, transfer_id, scratch, SIZES, on_damage=print) as state:
         ledger = state.replica.ledger
         assert state.replica.archive.segments == ledger.boundaries[-1].number
         return state.index, ledger.state_digest()
@@ -112,6 +113,55 @@ def test_damaged_snapshots_are_passed_over_and_named_only_if_the_point_is_lost(
     next(target.glob(f"log-*/*/*/*/{35:020d}-*")).unlink()
     with pytest.raises(CorruptionError, match="is damaged"):
         at(FolderStore(target), STEP_NS * 40)
+
+
+def test_a_good_snapshot_between_damaged_ones_is_used(made: tuple[Path, dict[int, str]], tmp_path: Path) -> None:
+    target = Path(shutil.copytree(made[0], tmp_path / "backup"))
+    for index in (65, 55):
+        next(target.glob(f"snapshots-*/{index:020d}-*")).write_bytes(b"damaged")
+    next(target.glob(f"log-*/*/*/*/{60:020d}-*")).unlink()
+
+    assert before(FolderStore(target), "t060-0", tmp_path) == (FIRST + 59, made[1][FIRST + 59])
+
+
+def test_a_transfer_is_found_although_a_sealed_file_is_damaged(
+    made: tuple[Path, dict[int, str]], tmp_path: Path
+) -> None:
+    target = Path(shutil.copytree(made[0], tmp_path / "backup"))
+    reading = BackupRepository(store := CountingStore(target))
+    with rebuild_ledger(reading, reading.history(CLUSTER).recipe(LAST), tmp_path, SIZES) as state:
+        files = [file for file in state.replica.archive.files if "transfers" in file.name]
+    (target / "history" / files[3].digest.hex()).write_bytes(b"damaged")
+
+    assert before(store, "t019-9", tmp_path) == (FIRST + 18, made[1][FIRST + 18])
+    assert before(store, "t035-0", tmp_path) == (FIRST + 34, made[1][FIRST + 34])
+    expire(BackupRepository(store), CLUSTER, keep_days=0, now_ns=2**62)
+    with pytest.raises(CorruptionError, match="is damaged"):
+        before(store, "t065-0", tmp_path)
+
+
+@pytest.mark.parametrize("transfer_id", ["t003-0", "t009-0"])
+def test_the_ledger_before_a_transfer_is_rebuilt_although_the_newest_snapshot_is_damaged_near_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, transfer_id: str
+) -> None:
+    monkeypatch.setattr(objects, "PIECE_BYTES", 4096)
+    (target := tmp_path / "backup").mkdir()
+    batches = [[Transfer(one.id, "alice", "bob", 7, reference="r" * 100) for one in batch(n)] for n in range(10)]
+    digests = back_up(tmp_path / "n1", BackupRepository(FolderStore(target)), batches, snapshot_every=5)
+    last, *earlier = sorted(target.glob(f"snapshots-*/{10:020d}-*"))
+    max(earlier, key=lambda piece: last.read_bytes().index(bytes.fromhex(piece.suffix[1:]))).unlink()
+
+    index = FIRST + int(transfer_id[1:4]) - 1
+    assert before(FolderStore(target), transfer_id, tmp_path) == (index, digests[index])
+
+
+def test_the_ledger_before_a_recent_transfer_is_rebuilt_although_the_newest_snapshot_lacks_a_table_file(
+    made: tuple[Path, dict[int, str]], tmp_path: Path
+) -> None:
+    target = Path(shutil.copytree(made[0], tmp_path / "backup"))
+    next(file for file in target.glob(f"tables-*/{65:020d}-*") if "uses" not in file.name).unlink()
+
+    assert before(FolderStore(target), "t065-0", tmp_path) == (FIRST + 64, made[1][FIRST + 64])
 
 
 def test_an_earlier_entry_is_rebuilt_from_the_snapshot_before_it(
