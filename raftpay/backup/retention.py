@@ -105,11 +105,11 @@ def _before(backups: BackupRepository, history: BackupHistory, base: int) -> Ite
     for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages():
         needed = contiguous_blocks(blocks, end)
         lasts, names = [block.last for block in needed], {block.name for block in needed}
-        end = max([end, *lasts])
+        start, end = end, max([end, *lasts])
         for block in blocks:
             # A duplicate block is removed only if the block that stays is at least as new. A newer duplicate may have
-            # been written to replace a damaged block.
-            is_duplicate = bool(needed) and block.last <= end and block.name not in names
+            # been written to replace a damaged block. The duplicate of a block on an earlier page stays too.
+            is_duplicate = start < block.last <= end and block.name not in names
             if block.last <= base or (is_duplicate and block.time_ns <= needed[bisect_left(lasts, block.last)].time_ns):
                 yield block.name, block.size_bytes
     sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)

@@ -101,6 +101,22 @@ def test_every_kept_point_in_time_can_be_restored_wherever_it_is_interrupted(
         backups.history(*KEY).recipe(1)
 
 
+def test_a_block_that_replaces_the_last_one_of_a_page_stays(
+    backups: BackupRepository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog, "_BLOCKS_AT_ONCE", 2)
+    for first, last in ((1, 2), (3, 4), (3, 4), (5, 6)):
+        put_log(backups, first, last)
+    put_state(backups, 1, 1, 6)
+    damaged = backups.history(*KEY).blocks[1]
+    backups.store.remove(damaged.name)
+    backups.store.put_new(damaged.name, b"damaged")
+
+    expire(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=DAY_NS)
+
+    check_points(backups, [6])
+
+
 def test_the_last_state_stays_however_old_it_is(backups: BackupRepository) -> None:
     """The backup stands still, or the clock of the machine that expires it is years ahead."""
     put_state(backups, 1, 1, 2)
