@@ -14,15 +14,17 @@ from typing import Final
 
 from raftpay.backup.catalog import PAGE_NAMES, LogBlock, gaps, last_fork, link_at, sort_blocks
 from raftpay.backup.keys import BackupKeys
+from raftpay.backup.objects import PIECE
 from raftpay.backup.repository import SavedState, SnapshotObject
 from raftpay.backup.retention import expire, expire_tails
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import incomplete_files, put_files, register_tables, snapshot_files, stored_pieces
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import CorruptionError, StorageError
+from raftpay.history.missing import is_partial
 from raftpay.log import log_line
 from raftpay.storage.background import pause
-from raftpay.storage.snapshots import SnapshotInfo, StateFile
+from raftpay.storage.snapshots import SnapshotInfo, StateFile, is_segment_file
 from raftpay.storage.table_files import is_replaceable
 
 logger = logging.getLogger("raftpay.node")
@@ -266,7 +268,8 @@ class SnapshotShipper:
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """Download and verify the next few objects. Return the name of the first damaged one, or "".
 
-        If that object is a piece of a file, it is removed, so that it can be uploaded again.
+        If that object is a piece of a file, it is removed, so that it can be uploaded again. If this node has yet to
+        fetch the file, the object may be its only copy. It then stays, and StorageError is raised.
         """
         backups = self._target.open()
         self._read_excess_bytes = max(0, self._read_excess_bytes - _READ_BACK_BYTES)
@@ -277,6 +280,9 @@ class SnapshotShipper:
                 (backups.objects.piece if name in pieces else backups.objects.record)(name)
             except CorruptionError as damage:
                 if name in pieces:
+                    if self._is_unfetched(self._files[PIECE.sub("", name)].name):
+                        self.damage = f"{damage}. This node has no copy yet. Put it back from a copy of the backup"
+                        raise StorageError(self.damage) from damage
                     try:
                         backups.store.remove(name)
                     except StorageError as error:
@@ -285,6 +291,9 @@ class SnapshotShipper:
                 return name
             self._read_back, self._read_excess_bytes, self.damage = name, self._read_excess_bytes + sizes[name], ""
         return ""
+
+    def _is_unfetched(self, name: str) -> bool:
+        return is_segment_file(name) and is_partial(self._replica.disk) and not self._replica.disk.exists(name)
 
     async def _repair_log(self, start: int) -> list[LogBlock] | None:
         """Ship the entries after `start` that the target lacks, and return the blocks found after `start`.
