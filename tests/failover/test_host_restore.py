@@ -92,6 +92,7 @@ def test_a_host_that_would_restore_something_else_writes_nothing(file: Path, url
         (file, ["n2", "--join", ticket.replace(f"-{LAST}-", "-40-")], "would not restore the same"),
         (moved, ["n2", "--join", ticket], "would not restore the same"),
         (file, ["n1", "--join", ticket], "it would forget its votes"),
+        (file, ["n1", "--join", ticket], "If it was opened, empty nothing"),
         (file, ["n2", "--join", "54"], "expected the ticket"),
         (file, ["n9"], "n9"),
     ]

@@ -222,6 +222,7 @@ def _rebuilding(
     recipe = history.recipe(index)
     if host is not None and ticket is None:
         say(f"The other hosts can begin now, with --join {host.ticket(history.bootstrap_id, index)}")
+        say("If this command fails, that ticket is void, and they must begin again with the next one.")
     return rebuild_ledger(backups, recipe, scratch, _SIZES, on_damage=say, lazy=lazy)
 
 
