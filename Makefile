@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -99,6 +99,10 @@ bench-history: .venv
 # A wallet's requests against raftpay and PostgreSQL. It fetches PostgreSQL and wrk if they are missing. See ARGS=--help.
 bench-postgres: .venv .venv/dev
 	$(BIN)/python -m bench.postgres $(ARGS)
+
+# The earlier name of the reads in bench-postgres.
+bench-reads: .venv
+	$(MAKE) bench-postgres ARGS='balance last_20 old_transfer past_balance payer --only python --large 10000000'
 
 # What a synchronous backup costs with a target that answers in 20 ms. ARGS='--before TREE' compares with another checkout.
 bench-synchronous: .venv
