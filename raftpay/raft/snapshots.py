@@ -136,7 +136,8 @@ class Snapshotter:
         if self.store.is_sweep_due and not self.is_writing:
             self._sweep()
         has_shrunk, self._has_shrunk = self._has_shrunk, False
-        is_worthwhile = now_s >= self.not_before_s and self.is_worthwhile()
+        # An attempt that fails fills the disk for a moment. So an optional one also waits for the log to grow.
+        is_worthwhile = now_s >= self.not_before_s and self.is_worthwhile() and self.log_bytes > self._retry_bytes
         if applied_index == self._short_index and not (self.is_wanted or has_shrunk or is_worthwhile):
             return
         newest = self.store.newest

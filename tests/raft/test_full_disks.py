@@ -3,8 +3,10 @@
 import pytest
 
 from raftpay.lab.sim.disk import PLENTY_BYTES
-from tests.raft.engine_group import FREQUENT, Lab
-from tests.raft.test_snapshots import leave_behind
+from raftpay.raft.state_machine import RETRY_S, SnapshotOptions
+from raftpay.storage.background import Steps, StepsDone
+from tests.raft.engine_group import FREQUENT, Lab, run_at_once
+from tests.raft.test_snapshots import leave_behind, write
 
 
 def fill(lab: Lab, *names: str) -> None:
@@ -110,3 +112,25 @@ def test_a_leader_that_cannot_commit_answers_only_if_it_knows_all_to_be_committe
     assert is_read(lab, "n2") == knows_commit
     lab.isolate("n2")
     assert not is_read(lab, "n2")
+
+
+def test_an_early_snapshot_that_has_filled_the_disk_is_not_tried_again_before_the_log_has_grown(clock) -> None:
+    """Each attempt takes all free space for a moment, and the journal then refuses payments."""
+    lab = Lab(clock, snapshots=SnapshotOptions(log_bytes_max=50_000))
+    lab.elect("n1")
+    write(lab, 5)
+    snapshots, attempts = lab.members["n3"].snapshots, list[Steps]()
+    assert snapshots is not None
+
+    def count(steps: Steps, done: StepsDone) -> None:
+        attempts.append(steps)
+        run_at_once(steps, done)
+
+    fill(lab, "n3")
+    lab.run_steps, snapshots.is_worthwhile = count, lambda: snapshots.index == 0
+    lab.run_s(3 * RETRY_S)
+    assert (len(attempts), snapshots.index) == (1, 0)
+
+    lab.disks["n3"].capacity_bytes = PLENTY_BYTES
+    write(lab, 60)
+    assert snapshots.index > 0
