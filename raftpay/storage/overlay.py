@@ -87,6 +87,8 @@ def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
 
 # `keep_open` leaves half of the usual limit of 1,024 descriptors to the rest of the process.
 _KEPT_OPEN_MAX: Final = 512
+# The disks of this process that keep files open, oldest first. They share that number of descriptors.
+_keeping_open: Final["weakref.WeakKeyDictionary[OverlayDisk, None]"] = weakref.WeakKeyDictionary()
 
 
 class OverlayDisk:
@@ -100,13 +102,23 @@ class OverlayDisk:
         self._kept_open: dict[str, RealFile] = {}
 
     def keep_open(self, names: Iterable[str]) -> None:
-        """Keep these real files readable for as long as this disk exists, even if a running node removes them."""
-        for name in names:
-            if name not in self._kept_open and len(self._kept_open) < _KEPT_OPEN_MAX:
-                # Whoever needs a file that cannot be opened will get the same error.
-                with suppress(StorageError):
-                    self._kept_open[name] = self._open_real(name)
-                    weakref.finalize(self, self._kept_open[name].close)
+        """Keep these real files readable, even if a running node removes them.
+
+        If descriptors run short, earlier disks give up theirs, because a process loads one directory after the other.
+        """
+        wanted = [name for name in dict.fromkeys(names) if name not in self._kept_open]
+        del wanted[_KEPT_OPEN_MAX - len(self._kept_open) :]
+        if self not in _keeping_open:
+            _keeping_open[self] = None
+            weakref.finalize(self, _close_all, self._kept_open)
+        kept = [disk._kept_open for disk in list(_keeping_open)]
+        for files in kept:
+            if files is not self._kept_open and sum(map(len, kept)) + len(wanted) > _KEPT_OPEN_MAX:
+                _close_all(files)
+        for name in wanted:
+            # Whoever needs a file that cannot be opened will get the same error.
+            with suppress(StorageError):
+                self._kept_open[name] = self._open_real(name)
 
     def open(self, name: str) -> OverlayFile:
         content = self._contents.setdefault(name, _Content())
@@ -189,6 +201,11 @@ class OverlayDisk:
             return RealFile(os.open(self.root / name, os.O_RDONLY | os.O_CLOEXEC), name)
         except OSError as error:
             raise storage_error(error, f"opening {name} in {self.root}") from error
+
+
+def _close_all(files: dict[str, RealFile]) -> None:
+    while files:
+        files.popitem()[1].close()
 
 
 class _Prepared:

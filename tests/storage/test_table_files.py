@@ -1,6 +1,7 @@
 """Table files: named by their content, never believed when damaged, and kept exactly while a snapshot needs them."""
 
 import hashlib
+import os
 from contextlib import closing
 from pathlib import Path
 
@@ -145,3 +146,21 @@ def test_another_process_can_read_a_snapshot_that_the_node_has_removed_since(tmp
     assert store.tables.names() == []
     assert list(reader.chunks(info)) == [b"state"]
     run_steps(check_table(file.name, file.size_bytes, reader.disk.open))
+
+
+def test_a_process_that_reads_many_directories_keeps_few_files_open(tmp_path: Path) -> None:
+    """`check --deep` and `recover` read the directory of each node, and try again if a running node disturbs them."""
+    store = SnapshotStore.open(RealDisk(tmp_path), CLUSTER)
+    files = [StateFile(table_name("balances", bytes([number]) * 32), 0, bytes([number]) * 32) for number in range(200)]
+    store.disk.make_folder("tables")
+    for file in files:
+        (tmp_path / file.name).touch()
+    snapshot(store, 2, files)
+    before = len(os.listdir("/dev/fd"))
+
+    readers = [SnapshotStore.open(OverlayDisk(tmp_path), CLUSTER) for _ in range(4)]
+
+    assert len(os.listdir("/dev/fd")) - before <= 512
+    for index in (3, 4):
+        snapshot(store, index, [])
+    assert all(readers[-1].disk.exists(file.name) for file in files)
