@@ -14,8 +14,8 @@ from raftpay.storage.disk import PAGE_BYTES, RealFile
 from raftpay.storage.snapshots import StateFile
 from raftpay.storage.table_files import TableFolder, TableReader, digest_in, table_name
 
-# At most this many files stay open, which is enough for 33 million accounts. Each takes 48 KiB for its index.
-_OPEN_MAX: Final = 512
+# This many files may stay open even if the process has no descriptors to spare. Each takes 48 KiB for its index.
+_OPEN_MIN: Final = 8
 
 
 def state_file_of(ref: TableRef) -> StateFile:
@@ -27,6 +27,8 @@ class StoredTables:
 
     def __init__(self, folder: TableFolder, cache: ReadCache) -> None:
         self._folder, self._cache = folder, cache
+        # At most this many files stay open. A node raises it as far as its limit of open files allows.
+        self.open_max = _OPEN_MIN
         # The files that `cached_blocks` has open, by digest. Only the holder of the cache's lock may use them.
         self._readers: OrderedDict[bytes, TableReader] = OrderedDict()
 
@@ -71,7 +73,7 @@ class StoredTables:
             reader = self._readers[ref.digest] = self._open(ref)
             if isinstance(reader.file, RealFile):
                 reader.file.expect_random_reads()
-            if len(self._readers) > _OPEN_MAX:
+            if len(self._readers) > self.open_max:
                 self._readers.popitem(last=False)[1].close()
         self._readers.move_to_end(ref.digest)
         span, read = reader.span(number), partial(reader.block, pread=partial(self._cache.pread, reader.file))

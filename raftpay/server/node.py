@@ -173,7 +173,9 @@ class Node:
                 config = replace(config, standby=StandbyConfig(config.backup.target, standby_key_path(directory.disk)))
             replica = Replica.open(directory.disk, _replica_options(config, sizes))
             opened.callback(replica.close)
-            replica.archive.open_max += spare_files(config.limits.connections_max)
+            spare = spare_files(config.limits.connections_max)
+            replica.archive.open_max += spare
+            replica.tables.open_max += spare // 2
             replica.join(options, RaftParts(clock_ns=clock_ns))
             parts = NodeParts(
                 environment=REAL_ENVIRONMENT,

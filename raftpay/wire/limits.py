@@ -60,7 +60,10 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
 
 
 def spare_files(connections_max: int) -> int:
-    """Return how many more history index files may stay open: at most half the descriptors not needed for clients."""
+    """Return how many more history index files may stay open: at most half the descriptors not needed for clients.
+
+    Half that number of table files may stay open as well.
+    """
     files_max = max(FILES_MIN, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
     return max(0, min(_SPARE_FILES_MAX, (clients_max(files_max, has_tls=True) - connections_max) // 2))
 

@@ -1,8 +1,11 @@
 """A ledger whose accounts and holds are in table files behaves like one without, and its snapshots write little."""
 
+import os
 import random
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import pytest
 from msgspec import structs
@@ -29,6 +32,7 @@ from raftpay.ledger.types import (
 from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import JournalOptions
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, StateFile
 
@@ -327,3 +331,18 @@ def test_a_row_that_was_corrupted_in_memory_does_not_load() -> None:
 
     with pytest.raises(CorruptionError, match="balances do not follow from the transfers"):
         node.restart()
+
+
+def test_lookups_keep_only_as_many_files_open_as_the_node_can_spare(tmp_path: Path) -> None:
+    """A node stops if it has no descriptor left for its next journal segment (wire/limits.py)."""
+    options = ReplicaOptions(JOURNAL, sizes=WindowSizes(group_accounts=2))
+    with closing(Replica.open(RealDisk(tmp_path), options)) as replica:
+        accounts = [account(number) for number in range(40)]
+        replica.ledger.apply(Command(1000, [CreateAccounts(accounts)]))
+        run_steps(replica.machine.snapshot().write_tables())
+        before = len(os.listdir("/dev/fd"))
+
+        found = replica.ledger.lookup_accounts([one.id for one in accounts])
+
+        assert [record and record.reference for record in found] == [one.reference for one in accounts]
+        assert len(os.listdir("/dev/fd")) - before < 16
