@@ -5,7 +5,8 @@ thousands of old rows for it. While there are payments, the leader reads those r
 until the write has its results. That changes no result, because sealed rows never change.
 
 Rows can take 64 MiB, so only one write at a time has them read. A write that names few old rows does not wait for that
-turn. The writes of one connection keep their order.
+turn. One whose turn does not come in time goes on without, and its rows are read when it is applied. The writes of one
+connection keep their order.
 """
 
 import asyncio
@@ -30,6 +31,8 @@ from raftpay.wire.fair_share import FairShare
 _FEW_ROWS_SHARE: Final = 0.25
 # A write checks at this interval whether its turn has come.
 _TURN_INTERVAL_S: Final = 0.02
+# A write waits for its turn at most this fraction of `request_timeout_s`.
+_TURN_WAIT_SHARE: Final = 0.5
 _NOT_YET: Final = object()
 _DONE: Final = object()
 
@@ -133,10 +136,11 @@ class ReadAhead:
             if (yield from ledger.count_sealed(command)) <= _FEW_ROWS_SHARE * self._small_events_max:
                 return
             self._turns.append(write)
-            write.call = _ReleasingCall(write.call, partial(self._release, write))
+            write.call = _ReleasingCall(call := write.call, partial(self._release, write))
             while self._turns[0] is not write:
-                if self._loop.time() > write.arrived_s + self._limits.request_timeout_s / 2:
-                    write.call.refuse(OVERLOADED, "other writes are having old transfers read; try again later")
+                if self._loop.time() > write.arrived_s + _TURN_WAIT_SHARE * self._limits.request_timeout_s:
+                    self._turns.remove(write)
+                    write.call = call
                     return
                 yield _NOT_YET
             yield from ledger.read_ahead(command)

@@ -28,21 +28,27 @@ async def with_history(cluster):
     await pay(payer, 0, 400)
     await until(sealed(cluster, 3))
     await pay(payer, 400, 410, per_request=1)
-    files, late = leader.replica.ledger._sealed, Counter()
-    find = files.find
+    ledger, late, preparations = leader.replica.ledger, Counter(), []
+    find, prepare = ledger._sealed.find, ledger.prepare
+
+    def watched(command):
+        preparations[:] = [prepare(command)]
+        return preparations[0]
 
     def counting(ids):
-        if leader.replica.machine._next is not None:
+        # Rows may be read ahead while a preparation is suspended, and those do not count.
+        if any(steps.gi_running for steps in preparations):
             late.update(ids)
         return find(ids)
 
-    files.find = counting
+    ledger._sealed.find, ledger.prepare = counting, watched
     return leader, payer, late
 
 
 @pytest.fixture(autouse=True)
-def payers_stay_recent(monkeypatch):
+def no_time_runs_out(monkeypatch):
     monkeypatch.setattr("raftpay.server.payment_priority.RECENT_S", 1000.0)
+    monkeypatch.setattr("raftpay.server.read_ahead._TURN_WAIT_SHARE", 1000.0)
 
 
 async def assert_same_ledgers(cluster, leader):
@@ -88,10 +94,12 @@ def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
     run_scenario(scenario)
 
 
-def test_a_payment_passes_a_write_whose_rows_are_being_read_and_a_stop_refuses_that_write(run_cluster):
+def test_other_writes_pass_a_write_whose_rows_are_being_read_and_a_stop_refuses_that_write(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.server.read_ahead._TURN_WAIT_SHARE", 0.0)
+
     async def scenario():
         async with run_cluster(SMALL_COMMANDS, start=False) as cluster:
-            leader, payer, _ = await with_history(cluster)
+            leader, payer, late = await with_history(cluster)
             client, reading = await cluster.client(leader), []
 
             def never_ending(_ids):
@@ -104,6 +112,9 @@ def test_a_payment_passes_a_write_whose_rows_are_being_read_and_a_stop_refuses_t
             await until(lambda: reading)
 
             await pay(payer, 410, 411)
+            # A large write that gets no turn is not refused. Its rows are read when it is applied.
+            assert await results_of(payer, *refunds("b", range(40, 80))) == [0] * 40
+            assert "t40" in late
             leader.service.group_commit.close()
 
             assert (await client.refusal_of(large))[0] == "unavailable"
