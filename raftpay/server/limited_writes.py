@@ -229,16 +229,22 @@ class LimitedWrites:
         return self._ledger.version_min >= CALLERS_VERSION
 
     def create_accounts(self, call: Call, request: CheckedRequest) -> None:
+        if not (request.is_dated and self._refuses_dates(call)):
+            self._keep_order(call, request, self._quotas.submit)
+
+    def submit_action(self, call: Call, request: CheckedRequest) -> None:
+        """Submit a write with a single result, such as a freeze, after the earlier writes of its connection."""
+        self._keep_order(call, request, self._quotas.submit_action)
+
+    def _keep_order(self, call: Call, request: CheckedRequest, submit: Callable[[Call, CheckedRequest], None]) -> None:
         def in_turn() -> Slices[None]:
             yield from ()
-            self._quotas.submit(call, request)
+            submit(call, request)
 
-        if request.is_dated and self._refuses_dates(call):
-            return
         if call.connection in self._waiting:
             self._run_in_turn(call, in_turn())
         else:
-            self._quotas.submit(call, request)
+            submit(call, request)
 
     def _check_loss_is_open(self) -> None:
         if not any(loss.is_open for loss in losses_of(self._machine.epoch, self._ledger.settings)):

@@ -75,13 +75,23 @@ class Quotas:
         quota = self._quota_of(request)
         is_near = quota is not None and self._used(quota) + quota.reserved + request.event_count > quota.limit
         if is_near or call.connection in self._waiting:
-            self._reads.submit_local(call, self._submit_in_turn(call, request, quota, self._raft.term))
-            if call.is_open:
-                self._waiting[call.connection] += 1
+            self._queue(call, request, quota, is_single=False)
         elif quota is None:
             self._group_commit.submit(call, request)
         else:
             self._group_commit.submit(_ReservingCall(call, quota, request.event_count), request)
+
+    def submit_action(self, call: Call, request: CheckedRequest) -> None:
+        """Queue a write with a single result, such as a freeze. It needs no room, but keeps its connection's order."""
+        if call.connection in self._waiting:
+            self._queue(call, request, None, is_single=True)
+        else:
+            self._group_commit.submit(call, request, is_single=True)
+
+    def _queue(self, call: Call, request: CheckedRequest, quota: _Quota | None, *, is_single: bool) -> None:
+        self._reads.submit_local(call, self._submit_in_turn(call, request, quota, self._raft.term, is_single=is_single))
+        if call.is_open:
+            self._waiting[call.connection] += 1
 
     def _quota_of(self, request: CheckedRequest) -> _Quota | None:
         if self._holds.limit and request.has_holds and not request.is_repeat:
@@ -91,7 +101,9 @@ class Quotas:
     def _used(self, quota: _Quota) -> int:
         return self._ledger.account_count if quota is self._accounts else self._ledger.pending_count
 
-    def _submit_in_turn(self, call: Call, request: CheckedRequest, quota: _Quota | None, term: int) -> Slices[None]:
+    def _submit_in_turn(
+        self, call: Call, request: CheckedRequest, quota: _Quota | None, term: int, *, is_single: bool
+    ) -> Slices[None]:
         # The first attempt of a retry may commit while its ids are looked up. They would then be counted twice, so a
         # refusal is final only if there was no room before the lookups either.
         used_before = 0 if quota is None else self._used(quota)
@@ -102,7 +114,7 @@ class Quotas:
         if not self._raft.is_ready or self._raft.term != term:
             call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
         elif quota is None or not added:
-            self._group_commit.submit(call, request)
+            self._group_commit.submit(call, request, is_single=is_single)
         elif min(used := self._used(quota), used_before) + added > quota.limit:
             call.refuse(
                 QUOTA,

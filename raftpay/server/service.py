@@ -124,7 +124,9 @@ class Service:
         self.synchronous_backup = SynchronousBackupOperations(
             config, replica, mode, self.group_commit, self.reads, protection=protection
         )
-        self.admin = AdminOperations(config, replica, self.group_commit, self.epoch_changer, self._refusals)
+        self.admin = AdminOperations(
+            config, replica, self.group_commit, self.epoch_changer, self._refusals, writes=self.writes
+        )
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         """Start a request. Its call is answered or refused, now or later.
@@ -211,7 +213,7 @@ class Service:
             return
         if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
             return
-        self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
+        self.writes.submit_action(call, check_action(request, call.caller.recorded_name))
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from msgspec import msgpack
 from raftpay import Account, AsyncClient, Rejected, Transaction, Transfer, TransferFlag
 from raftpay.gateway.problems import problem_of
 from raftpay.health.conditions import evidence_in
-from raftpay.ledger import CreateTransferResult
+from raftpay.ledger import CreateTransferResult, OperatorAction
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.slices import run_slices
 from tests.ledger.test_report_queries import Pair
@@ -87,7 +87,12 @@ def test_at_the_quota_holds_can_be_retried_changed_and_ended_and_a_refused_id_st
     run_scenario(scenario)
 
 
-def test_requests_that_arrive_together_neither_exceed_the_quota_nor_change_their_order(run_cluster):
+def test_requests_that_arrive_together_neither_exceed_the_quota_nor_change_their_order(run_cluster, monkeypatch):
+    # On a busy machine, the first request could otherwise commit before the second is counted.
+    for name in ("SLICE_S", "SHORT_SLICE_S"):
+        monkeypatch.setattr(f"raftpay.server.payment_priority.{name}", 1000.0)
+    monkeypatch.setattr("raftpay.server.payment_priority.COSTLY_S", 1000.0)
+
     async def scenario():
         async with run_cluster(LIMITS) as cluster:
             leader = await cluster.leader()
@@ -102,6 +107,26 @@ def test_requests_that_arrive_together_neither_exceed_the_quota_nor_change_their
             assert [error and error.code for error in errors] == [None, "overloaded", "overloaded"]
             assert (await client.result(paid))[1] == bytes([R.CREATED])
             assert leader.replica.ledger.account_count == 4
+
+    run_scenario(scenario)
+
+
+def test_an_action_on_an_account_does_not_overtake_its_creation_near_the_quota(run_cluster):
+    async def scenario():
+        async with run_cluster(LIMITS) as cluster:
+            client = await cluster.client(await cluster.leader())
+            await client.create_accounts("a", "b", "c")
+            with client.held_back():
+                numbers = [
+                    client.send("create_accounts", msgpack.encode(accounts("a", "d"))),
+                    client.send("update_account", "d", {"tier": "gold"}),
+                    client.send("operate", OperatorAction.FREEZE, "d"),
+                    client.send_transfers(Transfer("t", "d", "a", 1)),
+                ]
+
+            _, updated, frozen, paid = [(await client.result(number))[1] for number in numbers]
+
+            assert (updated, frozen, paid) == (0, 0, bytes([R.DEBIT_ACCOUNT_FROZEN]))
 
     run_scenario(scenario)
 
