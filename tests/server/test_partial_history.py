@@ -28,11 +28,15 @@ from tests.server.cluster import STEADY, Cluster, run_scenario, until
 from tests.server.test_members import with_n4
 from tests.server.test_sealing import EXISTS, SIZES, pay, results_of, sealed, statement
 
-SETTINGS = f"{STEADY}[limits]\nrequest_timeout_s = 2.0\n"
 # The ids t0 to t599 are sealed. Longer ids are outside the ranges of all segments.
 PAID = 600
 OLD = Transfer("t5", "alice", "bob", 1)
 REFUND = Transfer("refund-1", "", "", None, flags=int(TransferFlag.REVERSAL), target_id="t7")
+
+
+@pytest.fixture(autouse=True)
+def writes_are_held_briefly(monkeypatch):
+    monkeypatch.setattr("raftpay.server.history_gate.HOLD_S", 1.0)
 
 
 def new(number):
@@ -85,7 +89,7 @@ class Refill:
 
 @asynccontextmanager
 async def refilling(run_cluster, *, is_hidden=True):
-    async with run_cluster(SETTINGS, start=False) as cluster:
+    async with run_cluster(STEADY, start=False) as cluster:
         await cluster.start(sizes=SIZES)
         leader, (other, wiped) = await cluster.leader(), await cluster.followers()
         client = await cluster.client(leader)

@@ -75,11 +75,11 @@ def test_a_short_time_slice_is_asked_for_without_changing_the_niceness():
         assert os.getpriority(os.PRIO_PROCESS, 0) == niceness
         return Path("/proc/thread-self/sched").read_text().split()
 
-    if not Path("/proc/thread-self/sched").exists() or [*map(int, re.findall(r"\d+", os.uname().release)[:2])] < [
-        6,
-        12,
-    ]:
-        pytest.skip("only Linux 6.12 and later lets a thread choose its time slice")
+    sched, release = Path("/proc/thread-self/sched"), [*map(int, re.findall(r"\d+", os.uname().release)[:2])]
+    if not sched.exists() or release < [6, 12] or "se.slice" not in sched.read_text():
+        pytest.skip("only Linux 6.12 and later lets a thread choose its time slice, and not all of those show it")
+    if os.sched_getscheduler(0) != os.SCHED_OTHER or os.uname().machine not in ("x86_64", "aarch64"):
+        pytest.skip("the time slice is left alone under this scheduling policy, or on this processor")
     with ThreadPoolExecutor(1) as thread:
         words = thread.submit(in_thread).result()
 

@@ -8,7 +8,7 @@ import pytest
 from raftpay.client import AsyncClient
 from raftpay.ledger import AMOUNT_MAX, CurrencyTotals, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
-from tests.server.cluster import Client, Cluster, run_scenario, until
+from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 
@@ -200,7 +200,7 @@ def test_many_readers_share_few_rounds(run_cluster: RunCluster) -> None:
 
 def test_reads_that_arrive_together_share_one_round(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
-        async with run_cluster() as cluster:
+        async with run_cluster(STEADY) as cluster:
             leader = await cluster.leader()
             client, before = await cluster.client(leader), leader.service.reads.round_count
 

@@ -429,7 +429,7 @@ def test_a_pass_that_a_restart_interrupts_goes_on_where_it_was(run_cluster: RunC
     monkeypatch.setattr(scrubber, "_SAVE_S", 0.0)
 
     async def scenario() -> None:
-        async with run_cluster("[scrub]\nrate_bytes_max = 1073741824\n", start=False) as cluster:
+        async with run_cluster(STEADY + "[scrub]\nrate_bytes_max = 1073741824\n", start=False) as cluster:
             await begin(cluster, 500)
             await until(sealed(cluster, 5))
             node = await cluster.leader()

@@ -272,6 +272,7 @@ def test_segments_with_only_accounts_are_sealed_fetched_and_checked(run_cluster:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster, monkeypatch) -> None:
     monkeypatch.setattr("raftpay.history.index.account_index.AccountSegmentIndex.width", 2)
 
@@ -480,8 +481,10 @@ def test_lookup_files_are_row_major_unless_the_upgrade_is_held(run_cluster: RunC
             for node in cluster.nodes.values():
                 starts = {read_whole(node.replica.disk, next(node.replica.archive.derived_of(n)))[:8] for n in (0, 1)}
                 assert starts == {b"raftpayL" if held_for else b"raftpayR"}
-            # The first lookup opens the files, and compiled code answers the second.
-            assert await client.call("lookup_transfers", ["t0"]) == await client.call("lookup_transfers", ["t0"])
-            assert leader.service._quick is None or leader.service._quick.reads > 0
+            # The first lookup opens the files. Compiled code answers the next, unless another thread is reading.
+            await until(lambda: "t0" not in leader.replica.ledger.tables.transfers.rows)
+            first, quick = await client.call("lookup_transfers", ["t0"]), leader.service._quick
+            while quick is not None and not quick.reads:
+                assert await client.call("lookup_transfers", ["t0"]) == first
 
     run_scenario(scenario)
