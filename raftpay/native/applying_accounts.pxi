@@ -140,6 +140,11 @@ cdef inline void _put_name(NameShard *shard, NameSlot entry) noexcept:
     slot[0] = entry
 
 
+cdef inline uint32_t _next_size(Py_ssize_t number, uint32_t size) noexcept:
+    """Return the size to which the shard with this number grows from `size`."""
+    return max(size + size // 2, <uint32_t>(16 + number % 8))
+
+
 @cython.final
 cdef class Names:
     """Maps the ids in the column `ids` to their account numbers, and behaves like a dict as far as the ledger needs.
@@ -174,16 +179,30 @@ cdef class Names:
         """Add an account whose id is not in the table yet."""
         cdef NameShard *shard = self._shard(fingerprint)
         if (<uint64>shard.count + 1) * 8 > <uint64>shard.size * 5:
-            self._enlarge(fingerprint % NAME_SHARDS)
+            self._enlarge(fingerprint % NAME_SHARDS, _next_size(fingerprint % NAME_SHARDS, shard.size))
         _put_name(shard, NameSlot(_tag_of(fingerprint), row + 1))
         shard.count += 1
         self._count += 1
         return 0
 
-    cdef int _enlarge(self, Py_ssize_t number) except -1:
+    def reserve(self, int32_t count):
+        """Give each shard at once the size to which its share of `count` ids would make it grow."""
+        cdef Py_ssize_t number
+        cdef uint32_t size
+        for number in range(NAME_SHARDS):
+            size = self._shards[number].size
+            while <int64>(count // NAME_SHARDS) * 8 > <int64>size * 5:
+                size = _next_size(number, size)
+            if size > self._shards[number].size:
+                self._enlarge(number, size)
+                # A snapshot may be loading in the background, so let the event loop run.
+                with nogil:
+                    pass
+
+    cdef int _enlarge(self, Py_ssize_t number, uint32_t size) except -1:
         cdef NameShard *shard = &self._shards[number]
         cdef NameShard old = shard[0]
-        cdef uint32_t place, size = max(old.size + old.size // 2, <uint32_t>(16 + number % 8))
+        cdef uint32_t place
         cdef bytearray memory = bytearray(size * sizeof(NameSlot))
         shard.slots, shard.size = <NameSlot *>PyByteArray_AS_STRING(memory), size
         for place in range(old.size):

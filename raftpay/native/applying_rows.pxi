@@ -186,6 +186,18 @@ cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
     return low - 1
 
 
+cdef inline void _prefetch_for_replay(Balances *of, RowLists histories, int32_t account) noexcept:
+    """Prefetch what `replay` will need of an account. This reads nothing, so the number need not be checked yet."""
+    prefetch(of.debits_pending + account)
+    prefetch(of.debits_posted + account)
+    prefetch(of.credits_pending + account)
+    prefetch(of.credits_posted + account)
+    prefetch(of.limits + account)
+    prefetch(of.guards + account)
+    prefetch(of.stamps + account)
+    histories.prefetch(account, 0)
+
+
 def replay(tables, block):
     """Apply a block's rows to balances and histories. Raises IndexError or OverflowError if the block is corrupt."""
     cdef Balances of = _balances_of(tables.accounts)
@@ -199,6 +211,9 @@ def replay(tables, block):
     assert all([len(column) == count for column in (*tables.accounts.mutable_columns(), tables.accounts.stamps)])
     histories.cover()
     for place in range(view.count()):
+        if place + AHEAD < view.count():
+            _prefetch_for_replay(&of, histories, view.debits.data.as_ints[place + AHEAD])
+            _prefetch_for_replay(&of, histories, view.credits.data.as_ints[place + AHEAD])
         view.read(place, &row)
         if not (0 <= row.debit < count and 0 <= row.credit < count):
             raise IndexError(f"row {row.row} names an unknown account")

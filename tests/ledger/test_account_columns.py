@@ -2,6 +2,7 @@
 
 import gc
 import sys
+import tracemalloc
 import weakref
 from array import array
 from random import Random
@@ -28,7 +29,7 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot import digest
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.tables.account_columns import LONG_ACCOUNTS, SparseColumn, pack_numbers
+from raftpay.ledger.tables.account_columns import LONG_ACCOUNTS, SparseColumn, index_ids, pack_numbers, reserve_ids
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from tests.ledger.random_cards import CardMaker
 from tests.ledger.sealed_in_memory import SealedInMemory
@@ -217,6 +218,35 @@ def test_a_copy_of_a_sparse_column_and_its_original_do_not_see_each_others_chang
     assert list(column.items(0, 9001)) == [(3, 0), (5, 7), (4096, 8), (9000, 1)]
     assert list(copy.items(4, 9001)) == [(5, 2), (9000, 9)]
     assert (column.get(3), column.get(4), column.get(10**6)) == (0, None, None)
+
+
+@pytest.mark.parametrize("before", [0, 3000])
+@pytest.mark.parametrize("reserved", [0, 300, 5000, 100_000])
+def test_the_index_finds_every_id_whatever_room_was_reserved(before: int, reserved: int) -> None:
+    accounts, ids = Accounts(), [f"a{number}" for number in range(10_000)]
+    accounts.ids.extend(ids[:before])
+    index_ids(accounts.rows, accounts.ids, 0)
+
+    reserve_ids(accounts.rows, reserved)
+    accounts.ids.extend(ids[before:])
+    index_ids(accounts.rows, accounts.ids, before)
+
+    assert len(accounts.rows) == len(ids)
+    assert [accounts.rows.get(id_) for id_ in (*ids, "b")] == [*range(len(ids)), None]
+
+
+@compiled_only
+def test_the_index_hardly_grows_within_the_room_that_was_reserved() -> None:
+    accounts, count = Accounts(), 50_000
+    accounts.ids.extend(f"a{number}" for number in range(count))
+    reserve_ids(accounts.rows, 2 * count)
+
+    tracemalloc.start()
+    index_ids(accounts.rows, accounts.ids, 0)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert peak_bytes < count
 
 
 @compiled_only

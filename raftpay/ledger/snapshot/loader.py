@@ -50,7 +50,14 @@ from raftpay.ledger.snapshot.window import SegmentBoundary, WindowSizes
 from raftpay.ledger.snapshot.writer import FileLayout
 from raftpay.ledger.system_rows import hold_id, is_successor
 from raftpay.ledger.table_files import TableFiles
-from raftpay.ledger.tables.account_columns import number_texts, pack_numbers, pack_texts, unpack_numbers, zeros
+from raftpay.ledger.tables.account_columns import (
+    number_texts,
+    pack_numbers,
+    pack_texts,
+    reserve_ids,
+    unpack_numbers,
+    zeros,
+)
 from raftpay.ledger.tables.account_details import AccountDetails
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN, RetainedPart
@@ -171,6 +178,8 @@ class _SnapshotLoader:
         try:
             for group in part.groups:
                 load_group(files, accounts, group, part.changes)
+                # The first group has now confirmed `group_accounts`. Later calls find that there is room already.
+                reserve_ids(accounts.rows, len(part.groups) * part.group_accounts)
             holds = [load_holds(files, file) for file in part.holds]
         except ValueError as error:
             raise ValueError(f"the ledger snapshot does not fit its table files: {error}") from error

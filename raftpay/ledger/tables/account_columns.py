@@ -56,6 +56,12 @@ def new_id_index(ids: list[str]) -> dict[str, int]:
     return native.Names(ids) if native.IS_COMPILED else {}
 
 
+def reserve_ids(index: dict[str, int], total: int) -> None:
+    """Make room for `total` ids in all, so that the index is not rebuilt again and again while they are added."""
+    if native.IS_COMPILED and isinstance(index, native.Names):
+        index.reserve(total)
+
+
 def index_ids(index: dict[str, int], ids: list[str], first: int) -> None:
     """Add the ids from number `first` on to the index. An id that is there already does not make it longer."""
     if native.IS_COMPILED and isinstance(index, native.Names):
