@@ -122,7 +122,7 @@ def test_balances_that_do_not_follow_from_the_transfers_are_refused() -> None:
             "starts at row|are not those that are open|its head says|is not at the start",
         ),
         (lambda snapshot: snapshot._blocks.clear(), "no block"),
-        (lambda snapshot: snapshot._statuses.__setitem__(0, 9), "unknown status"),
+        (lambda snapshot: snapshot._pendings.statuses.__setitem__(0, 9), "unknown status"),
         (lambda snapshot: snapshot._retained.append(pendings_of(snapshot._blocks[-1])), "are not those that are open"),
         (lambda snapshot: snapshot._blocks[-1].links.__setitem__(-2, 77), "has the slot of another row"),
         (lambda snapshot: snapshot._blocks[-1].debits.__setitem__(0, ACCOUNTS), "names an account"),
