@@ -3,14 +3,17 @@
 This is safe while a node is shipping, because nodes write only objects that are newer than the oldest snapshot kept. If
 a run is killed, the next run removes the rest. Sealed history and permanent table files are never removed, because
 every restore needs all of them.
+
+A cluster without saved states is left alone, because it may be uploading its first backup. So a replaced cluster that
+expires as a whole keeps its last state until everything else is gone.
 """
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Final
 
-from raftpay.backup.catalog import PAGE_NAMES, STATES, active_history, contiguous_blocks, reach_of
+from raftpay.backup.catalog import PAGE_NAMES, active_history, contiguous_blocks, reach_of
 from raftpay.backup.repository import BackupHistory, BackupRepository, snapshot_index, state_bytes
 from raftpay.backup.stores.store import abandoned_parts
 from raftpay.backup.stores.threads import parallel_map
@@ -20,16 +23,20 @@ _DAY_NS: Final = 86_400 * 10**9
 # Expiry keeps the small blocks of a synchronous backup for this long, because a running restore may still need them.
 _TAIL_KEPT_NS: Final = 6 * 3600 * 10**9
 
+# The name and the size in bytes of each of some objects.
+_Objects = Iterator[tuple[str, int]]
+
 
 def expire(
     backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
 ) -> tuple[int, int]:
     """Remove expired backup objects and abandoned uploads. Returns their count and total size. Raises StorageError."""
-    found, count, size_bytes = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns), 0, 0
-    while page := dict(islice(found, PAGE_NAMES)):
-        count, size_bytes = count + len(page), size_bytes + sum(page.values())
-        if not is_dry_run:
-            remove(backups, page)
+    count = size_bytes = 0
+    for step in _steps(backups, cluster_id, keep_days=keep_days, now_ns=now_ns):
+        while page := dict(islice(step, PAGE_NAMES)):
+            count, size_bytes = count + len(page), size_bytes + sum(page.values())
+            if not is_dry_run:
+                remove(backups, page)
     # List abandoned uploads only after the main removal, because this listing can time out: in a versioned bucket, each
     # test write of a standby leaves a delete marker in the same folder.
     try:
@@ -69,16 +76,20 @@ def expire_tails(
 
 
 def remove(backups: BackupRepository, names: Collection[str]) -> None:
-    """Remove the objects, saved states first, so that no state refers to a missing object. Raises StorageError."""
-    parallel_map(backups.store.remove, [name for name in names if name.startswith(STATES)])
-    parallel_map(backups.store.remove, [name for name in names if not name.startswith(STATES)])
+    """Remove the objects in parallel, and so in any order. Raises StorageError."""
+    parallel_map(backups.store.remove, list(names))
 
 
-def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> Iterator[tuple[str, int]]:
+def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> _Objects:
     """Yield the name and the size in bytes of each object that the retention period of `keep_days` no longer needs.
 
-    Removing the objects in this order is safe: whatever is left at any moment can be restored.
+    Removing the objects in this order is safe: the whole period can be restored at any moment.
     """
+    return chain.from_iterable(_steps(backups, cluster_id, keep_days=keep_days, now_ns=now_ns))
+
+
+def _steps(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> Iterator[_Objects]:
+    """Yield the obsolete objects in groups. Each group must be gone before the removal of the next one begins."""
     histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
     if not histories:
         return
@@ -87,8 +98,20 @@ def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_
     last = active_history(histories)
     oldest_ns = min(now_ns, last.last_ns) - keep_days * _DAY_NS
     for newest in histories:
-        is_over, history = newest is not last and newest.last_ns < oldest_ns, backups.with_all_states(newest)
-        yield from _before(backups, history, history.end + 1 if is_over else _base(history, oldest_ns))
+        history = backups.with_all_states(newest)
+        is_over = newest is not last and history.last_ns < oldest_ns
+        # An interrupted run may have left gaps in the log, so the blocks beyond a gap count too.
+        end = max([history.end, *(block.last for block in history.blocks)])
+        base = end + 1 if is_over else _base(history, oldest_ns)
+        states = [(state.name, state_bytes(state)) for state in history.states if state.start < base]
+        first, final = (states[:-1], states[-1:]) if is_over else (states, [])
+        # The log goes after the files, because a repeated run learns from its end which files are obsolete.
+        yield from (
+            iter(first),
+            _files_before(backups, history, base),
+            _log_before(backups, history, base),
+            iter(final),
+        )
 
 
 def _base(history: BackupHistory, oldest_ns: int) -> int:
@@ -98,9 +121,15 @@ def _base(history: BackupHistory, oldest_ns: int) -> int:
     return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
 
 
-def _before(backups: BackupRepository, history: BackupHistory, base: int) -> Iterator[tuple[str, int]]:
-    """Yield the names and sizes of the objects that are not needed to restore entry `base` or any later entry."""
-    yield from ((state.name, state_bytes(state)) for state in history.states if state.start < base)
+def _files_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
+    """Yield the snapshots and table files that are not needed to restore entry `base` or any later entry."""
+    sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)
+    yield from ((name, size) for name, size in sizes.items() if snapshot_index(name) < base)
+    yield from backups.tables(history.cluster_id, history.bootstrap_id).obsolete(base).items()
+
+
+def _log_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
+    """Yield the log blocks that are not needed to restore entry `base` or any later entry."""
     end = base
     for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages():
         needed = contiguous_blocks(blocks, end)
@@ -112,6 +141,3 @@ def _before(backups: BackupRepository, history: BackupHistory, base: int) -> Ite
             is_duplicate = start < block.last <= end and block.name not in names
             if block.last <= base or (is_duplicate and block.time_ns <= needed[bisect_left(lasts, block.last)].time_ns):
                 yield block.name, block.size_bytes
-    sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)
-    yield from ((name, size) for name, size in sizes.items() if snapshot_index(name) < base)
-    yield from backups.tables(history.cluster_id, history.bootstrap_id).obsolete(base).items()

@@ -2,7 +2,7 @@
 
 Such an object is named `INDEX-SHA256` after the snapshot for which it was uploaded. A *usage record*, `INDEX-uses-...`,
 lists the objects that one snapshot needs. It is signed but not encrypted, so a node can expire objects although it
-cannot read snapshots.
+cannot read snapshots. Each index has a subfolder of its own, so a snapshot's objects are found without listing others.
 
 1. A snapshot's record is stored before its objects.
 2. A record names only objects of its own snapshot, and objects that the record of the newest saved snapshot names.
@@ -13,7 +13,6 @@ Expiry always keeps the newest saved snapshot. So by rule 2, no upload relies on
 
 import re
 from collections.abc import Collection, Iterable
-from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -25,26 +24,19 @@ from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, StorageError
 
 _HASH: Final = "[0-9a-f]{64}"
-_OBJECT: Final = re.compile(rf"[0-9]{{20}}-(uses-{_HASH}-)?{_HASH}(\.{_HASH})?")
+_OBJECT: Final = re.compile(rf"[0-9/]+/[0-9]{{20}}-(uses-{_HASH}-)?{_HASH}(\.{_HASH})?")
 _USES: Final = "-uses-"
 _decode_names: Final = msgspec.json.Decoder(list[str]).decode
 
 
 def sizes_near(store: ObjectStore, names: Iterable[str]) -> dict[str, int]:
-    """Return the size of each stored piece of these objects of one folder, and of some neighbours.
+    """Return the size of each stored piece of these objects, and of the others in their subfolders.
 
-    The listing skips what lies between the objects, so its cost does not grow with the age of the backup.
+    Only the subfolders of these objects are listed, so the cost does not grow with the age of the backup.
     """
-    found, after = dict[str, int](), ""
-    for folder, _, name in sorted(name.rpartition("/") for name in names):
-        after = max(after, name[:-1])
-        while after < f"{name}/":
-            page = store.list(folder, after=after, limit=PAGE_NAMES)
-            found |= {f"{folder}/{one}": size for one, size in page.items()}
-            if len(page) < PAGE_NAMES:
-                return found
-            after = next(reversed(page))
-    return found
+    folders = sorted({name.rpartition("/")[0] for name in names})
+    listings = zip(folders, parallel_map(store.list, folders), strict=True)
+    return {f"{folder}/{name}": size for folder, found in listings for name, size in found.items()}
 
 
 class TableObjects:
@@ -80,9 +72,9 @@ class TableObjects:
                 raise StorageError(f"{record} is damaged. Remove it, and it is stored again: {error}") from error
         records = [] if newest is None else self._records(newest)
         known = {_digest_in(name): name for record in records for name in self._try_named_in(record) or ()}
-        chosen = {digest: known.get(digest) or f"{self._folder}/{snapshot.index:020d}-{digest}" for digest in digests}
+        chosen = {digest: known.get(digest) or self._path(f"{snapshot.index:020d}-{digest}") for digest in digests}
         content = msgspec.json.encode(sorted(name.rpartition("/")[2] for name in chosen.values()))
-        return self._objects.put_record(f"{self._folder}/{_record_prefix(snapshot)}", content), chosen
+        return self._objects.put_record(self._path(_record_prefix(snapshot)), content), chosen
 
     def sizes(self) -> dict[str, int]:
         """Return the size in bytes of every record, and of every piece of an object, by name."""
@@ -105,14 +97,17 @@ class TableObjects:
                 needed.update(named)
         return {name: size for name, size in old.items() if PIECE.sub("", name) not in needed}
 
+    def _path(self, name: str) -> str:
+        """Return the whole name of an object or record. No folder on the way has more than a thousand subfolders."""
+        return f"{self._folder}/{name[:11]}/{name[11:14]}/{name[14:17]}/{name[17:20]}/{name}"
+
     def _records(self, snapshot: SnapshotObject) -> list[str]:
-        prefix = _record_prefix(snapshot)
-        names = (name for name, _ in list_paged(self._store, self._folder, prefix, page=8))
-        own = takewhile(lambda name: name.startswith(prefix), names)
-        return [f"{self._folder}/{name}" for name in own if _OBJECT.fullmatch(name)]
+        prefix = self._path(_record_prefix(snapshot))
+        own = (name for name in sizes_near(self._store, [prefix]) if name.startswith(prefix))
+        return [name for name in own if _OBJECT.fullmatch(name.partition("/")[2])]
 
     def _named_in(self, record: str) -> list[str]:
-        return [f"{self._folder}/{name}" for name in _decode_names(self._objects.record(record))]
+        return [self._path(name) for name in _decode_names(self._objects.record(record))]
 
     def _try_named_in(self, record: str) -> list[str] | None:
         try:

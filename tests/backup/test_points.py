@@ -159,7 +159,7 @@ def test_the_ledger_before_a_recent_transfer_is_rebuilt_although_the_newest_snap
     made: tuple[Path, dict[int, str]], tmp_path: Path
 ) -> None:
     target = Path(shutil.copytree(made[0], tmp_path / "backup"))
-    next(file for file in target.glob(f"tables-*/{65:020d}-*") if "uses" not in file.name).unlink()
+    next(file for file in target.glob(f"tables-*/**/{65:020d}-*") if "uses" not in file.name).unlink()
 
     assert before(FolderStore(target), "t065-0", tmp_path) == (FIRST + 64, made[1][FIRST + 64])
 

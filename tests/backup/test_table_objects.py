@@ -1,5 +1,6 @@
 """Table files in a backup: each is uploaded once, and expires when no snapshot that is kept needs it."""
 
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -8,12 +9,15 @@ import pytest
 from raftpay.backup.rebuild import fetch_state
 from raftpay.backup.repository import BackupRepository, SavedState, SnapshotObject
 from raftpay.backup.retention import expire, obsolete, remove
+from raftpay.backup.stores import store as stores
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, StorageError
 from raftpay.lab.sim.disk import SimDisk
 from raftpay.storage.atomic_files import read_whole
+from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import SnapshotStore
+from tests.backup.test_retention import put_state
 from tests.storage.test_table_files import CLUSTER, snapshot, table
 
 DAY_NS = 86_400 * 10**9
@@ -77,7 +81,7 @@ def test_a_damaged_record_is_reported_and_keeps_every_object(tmp_path: Path) -> 
     backups = BackupRepository(FolderStore(tmp_path))
     ship(backups, 2, b"a", b"b")
     ship(backups, 3, b"a")
-    max((tmp_path / FOLDER).iterdir()).write_bytes(b"rubbish")
+    (tmp_path / FOLDER / max(backups.store.list(FOLDER))).write_bytes(b"rubbish")
 
     with pytest.raises(CorruptionError, match="is damaged"):
         backups.read_all(backups.history(CLUSTER))
@@ -93,7 +97,63 @@ def test_verifying_notices_what_only_an_old_snapshot_lacks(tmp_path: Path, place
     ship(backups, 3, b"b")
     backups.read_all(backups.history(CLUSTER))
 
-    sorted((tmp_path / FOLDER).iterdir())[place].unlink()
+    (tmp_path / FOLDER / list(backups.store.list(FOLDER))[place]).unlink()
 
     with pytest.raises(CorruptionError, match="missing from the backup"):
         BackupRepository(backups.store).read_all(backups.history(CLUSTER))
+
+
+def test_looking_for_the_files_of_a_snapshot_reads_no_more_names_in_an_old_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backups, keys, read = BackupRepository(FolderStore(tmp_path)), stores._keys, list[str]()
+
+    def counted(top: str, below: str) -> Iterator[str]:
+        for key in keys(top, below):
+            read.extend([key] if FOLDER in top else [])
+            yield key
+
+    def count_names(day: int) -> int:
+        read.clear()
+        ship(backups, day, b"never replaced", b"of day %d" % day)
+        return len(read)
+
+    monkeypatch.setattr(stores, "_keys", counted)
+    counts = [count_names(day) for day in range(2, 12)]
+
+    assert counts[-1] == counts[2] > 0
+
+
+class Failing(FolderStore):
+    """Removes everything except the objects whose names contain `stuck`."""
+
+    stuck = ""
+
+    def remove(self, name: str) -> None:
+        if self.stuck and self.stuck in name:
+            raise StorageError("interrupted")
+        super().remove(name)
+
+
+@pytest.mark.parametrize("stuck", ["states/", "snapshots-", "tables-", "log-", f"/{5:020d}-{5:020d}-"])
+def test_a_repeated_expiry_removes_the_rest_of_a_replaced_cluster_and_nothing_of_a_new_one(
+    tmp_path: Path, stuck: str
+) -> None:
+    store = Failing(tmp_path)
+    backups = BackupRepository(store, clock_ns=lambda: DAY_NS)
+    ship(backups, 2, b"a")
+    ship(backups, 3, b"b")
+    for index in range(1, 7):
+        backups.put_entries(CLUSTER, 7, [Entry(index, 1, b"")])
+    put_state(backups, 20, 1, 2, 8)
+    beginning = backups.put_entries(CLUSTER, 9, [Entry(1, 1, b"")])
+
+    store.stuck = stuck
+    with pytest.raises(StorageError, match="interrupted"):
+        expire(backups, CLUSTER, keep_days=5, now_ns=20 * DAY_NS)
+    store.stuck = ""
+    expire(backups, CLUSTER, keep_days=5, now_ns=20 * DAY_NS)
+
+    assert [file for file in tmp_path.rglob("*") if file.is_file() and f"{CLUSTER}-7" in str(file)] == []
+    assert [history.bootstrap_id for history in backups.histories()] == [8]
+    assert store.has(beginning.name)
