@@ -98,23 +98,27 @@ class ScrubItem(Protocol):
         """Repair the file. Return None if that seems to have worked, or else the reason why the repair is pending."""
 
 
-def items_of(parts: ScrubParts, segments: range | None = None, *, first: int = 0) -> Iterator[ScrubItem]:
-    """Yield all files to scrub. `segments` limits the history files, and those before segment `first` come last.
+def state_items(parts: ScrubParts) -> Iterator[ScrubItem]:
+    """Yield the files from which a start rebuilds the ledger: the journal, the snapshots and their table files."""
+    store = parts.snapshots.store
+    yield from [JournalItem(parts, number) for number in parts.journal.segment_numbers]
+    yield from [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
+    yield from [TableItem(parts, file) for file in parts.snapshots.table_files().values()]
+
+
+def history_items(parts: ScrubParts, segments: range | None = None, *, first: int = 0) -> Iterator[ScrubItem]:
+    """Yield the files of history and its indexes. `segments` limits them, and those before segment `first` come last.
 
     If `first` is 0, a file comes before those derived from it.
     """
-    archive, store = parts.archive, parts.snapshots.store
+    archive = parts.archive
     segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
-    snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
-    yield from [JournalItem(parts, number) for number in parts.journal.segment_numbers]
-    yield from snapshots
-    yield from [TableItem(parts, file) for file in parts.snapshots.table_files().values()]
-    yield from _history_items(parts, (number for number in segments if number >= first))
+    yield from _segment_items(parts, (number for number in segments if number >= first))
     yield from [DerivedItem(parts, name) for name in archive.other_derived]
-    yield from _history_items(parts, (number for number in segments if number < first))
+    yield from _segment_items(parts, (number for number in segments if number < first))
 
 
-def _history_items(parts: ScrubParts, segments: Iterable[int]) -> Iterator[ScrubItem]:
+def _segment_items(parts: ScrubParts, segments: Iterable[int]) -> Iterator[ScrubItem]:
     archive = parts.archive
     for number in segments:
         if number not in archive.sealed.missing:
@@ -124,7 +128,8 @@ def _history_items(parts: ScrubParts, segments: Iterable[int]) -> Iterator[Scrub
 
 def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
     number = max(0, number_in(name))
-    return [item for item in items_of(parts, range(number, number + 1)) if item.name == name]
+    items = [*state_items(parts), *history_items(parts, range(number, number + 1))]
+    return [item for item in items if item.name == name]
 
 
 @dataclass(slots=True)
@@ -371,6 +376,8 @@ _FIRST_S: Final = 60.0
 _BETWEEN_S: Final = 1.0
 # A pass over a long history takes days. It saves its position this often, so that a restart does not set it back.
 _SAVE_S: Final = 60.0
+# Between two readings of the journal and the snapshots, history gets at least this many times as long as they took.
+_HISTORY_TIME_FACTOR: Final = 4
 
 
 class Scrubber:
@@ -445,9 +452,12 @@ class Scrubber:
     async def _pass(self) -> None:
         background, report = self._parts.background, self.report
         begun, found = background.read_bytes, report.found
+        state_due_s = await self._check_state()
         saved, saved_s, count = read_scrub_position(self._disk), self._loop.time(), self._parts.archive.segments
         reached = saved
-        for item in items_of(self._parts, first=saved):
+        for item in history_items(self._parts, first=saved):
+            if self._loop.time() >= state_due_s:
+                state_due_s = await self._check_state()
             if isinstance(item, SealedItem):
                 reached = number_in(item.name)
             if reached != saved and self._loop.time() - saved_s >= _SAVE_S:
@@ -472,6 +482,16 @@ class Scrubber:
             damaged=report.found - found,
             not_repaired=len(self._left),
         )
+
+    async def _check_state(self) -> float:
+        """Check the files that a start needs, and return when they are due again, even if history takes weeks."""
+        begun_s = self._loop.time()
+        for item in state_items(self._parts):
+            async with self._lock:
+                await self._check(item)
+            self._settle()
+        ended_s = self._loop.time()
+        return max(begun_s + self._config.interval_s, ended_s + _HISTORY_TIME_FACTOR * (ended_s - begun_s))
 
     async def _save_position(self, segment: int) -> None:
         """Save where a restart goes on. A full disk is ignored, because a restart then only repeats some work."""

@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
+from types import SimpleNamespace
 
 import duckdb
 import pytest
@@ -443,3 +445,40 @@ def test_a_pass_that_a_restart_interrupts_goes_on_where_it_was(run_cluster: RunC
                 assert await segments_read(node) == [0, 1, 2, 3, 4]
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    ("state_s", "expected"), [(0, [2, 2, 1]), (40, [3, 2])], ids=["each interval", "history gets most time"]
+)
+def test_the_journal_and_snapshots_are_read_again_while_a_long_history_is_scrubbed(
+    run_cluster: RunCluster, state_s: int, expected: list[int]
+) -> None:
+    """By the scrubber's clock, a segment of history takes 60 seconds, and the newest snapshot takes `state_s`."""
+    read, clock = list[str](), SimpleNamespace(now_s=0)
+
+    async def scenario() -> None:
+        async with run_cluster("[scrub]\ninterval_s = 100\nrate_bytes_max = 0\n", start=False) as cluster:
+            await begin(cluster, 500)
+            await until(sealed(cluster, 5))
+            node = await cluster.leader()
+            node.raft.snapshots.is_wanted = True
+            await pay(await cluster.client(node), 500, 501)
+            await until(lambda: node.replica.snapshots.newest is not None and not node.raft.snapshots.is_writing)
+
+            class Timed(scrubber.Scrubber):
+                async def _check(self, item: scrubber.ScrubItem) -> None:
+                    if item.name.endswith("transfers.parquet"):
+                        read.append("segment")
+                        clock.now_s += 60
+                    elif item.name == node.replica.snapshots.newest.name:
+                        read.append("snapshot")
+                        clock.now_s += state_s
+
+            old = node.replica.scrubber
+            timed = Timed(old._config, old._parts, old._clock_ns)
+            timed._loop = SimpleNamespace(time=lambda: clock.now_s)
+            await timed._pass()
+
+    run_scenario(scenario)
+
+    assert [len(list(run)) for kind, run in groupby(read) if kind == "segment"] == expected

@@ -217,7 +217,8 @@ def test_damage_that_is_none_is_found(simulator, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.long
 def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay.replica.scrubber.items_of", lambda parts: [])
+    for items in ("state_items", "history_items"):
+        monkeypatch.setattr(f"raftpay.replica.scrubber.{items}", lambda *_, **__: [])
 
     outcome = first_failure(range(40), SimPlan(0, kinds=("unreadable",)))
 
