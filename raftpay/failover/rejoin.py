@@ -4,11 +4,14 @@ admin/rejoin.py directs the steps. Each node restores the live cluster's backup 
 entry and with the same members, so all nodes get the same new bootstrap id. Before every step, the node checks that it
 does not have the live ledger. It relies on the takeovers recorded in the backup target, which are final, so the check
 cannot go stale.
+
+The key that decrypts the backup is written only in the last step, so a failed or abandoned rejoin leaves no copy.
 """
 
 import asyncio
 import logging
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -29,7 +32,14 @@ from raftpay.replica.replica import Replica
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.directory import DataDirectory, DirectorySwap
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.marker_files import is_standby_of, save_standby_key, save_standby_source, standby_key_path
+from raftpay.storage.marker_files import (
+    has_history_source,
+    is_standby_of,
+    save_history_source,
+    save_standby_key,
+    save_standby_source,
+    standby_key_path,
+)
 
 logger = logging.getLogger("raftpay.node")
 
@@ -60,6 +70,8 @@ class NodeRejoin:
         self._worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
         self._running: tuple[Rejoin, asyncio.Task[RejoinState | Exception]] | None = None
         self._has_changed = False
+        # The key file with which the waiting data was restored, for a last step that comes without one.
+        self._prepared_key = b""
         # This future completes when the node must restart to switch to its new data.
         self.restart: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -168,21 +180,29 @@ class NodeRejoin:
         cluster_id, name, members = self._config.cluster_id, self._node.name, decode_members(asked.members)
         if name not in members:
             raise Rejected(f"members: found {', '.join(members)}, expected {name} among them")
+        key = asked.identity or self._noted_key(self._disk)
+        backups = BackupRepository(REAL_ENVIRONMENT.open_store(self._source), self._checked_keys(key))
         with closing(DataDirectory.open_empty(self._swap.begin())) as draft:
-            backups = self._note(draft.disk, asked)
             history = backups.history(cluster_id, asked.live, is_whole=False)
             if history.cut_off:
                 raise Rejected(f"{history.cut_off}. Run `raftpay backup now` at the live site, then this again")
             lazy = LazyRestore(self._source, logger.warning) if asked.step == "prepare_lazily" else None
             with rebuild_ledger(backups, history.recipe(asked.index), draft.path, _SIZES, lazy=lazy) as state:
-                fill_disks({name: draft.disk}, members, state, is_standby=True)
+                keyless = replace(state, history_source=(self._source, b"")) if state.history_source else state
+                fill_disks({name: draft.disk}, members, keyless, is_standby=True)
                 note_origin(draft.disk, state)
             draft.assign(cluster_id, name)
         self._swap.complete(bootstrap_id(asked.members))
+        self._prepared_key = key
 
     def _commit(self, asked: Rejoin) -> bool:
         """Decide irrevocably to use the restored data, and return whether the node must restart for that."""
         if self._raft.bootstrap_id != asked.founding_id and self._swap.ready == asked.founding_id != 0:
+            ready = RealDisk(self._swap.ready_path)
+            key = asked.identity or self._prepared_key or self._noted_key(ready) or self._noted_key(self._disk)
+            keys = self._note(ready, key)
+            if has_history_source(ready):
+                save_history_source(ready, self._source, keys.reading_file())
             self._swap.decide()
         elif self._raft.bootstrap_id in (0, asked.founding_id):
             # This node has no data to swap in. It gets the ledger from its peers, and only needs to know which backup
@@ -190,18 +210,30 @@ class NodeRejoin:
             if self._has_source():
                 return False
             self._swap.begin()
-            self._note(self._disk, asked)
+            self._note(self._disk, asked.identity or self._noted_key(self._disk))
         else:
             raise Rejected(f"the others have rejoined without it. Run `raftpay node rebuild --name {self._node.name}`")
         return True
 
-    def _note(self, disk: RealDisk, asked: Rejoin) -> BackupRepository:
-        """Open the backup that the new standby will follow. Without [standby], save its URL and key on `disk`."""
+    def _note(self, disk: RealDisk, key: bytes) -> BackupKeys:
+        """Return the keys of the backup that the new standby will follow. Without [standby], save its URL and key."""
+        keys = self._checked_keys(key)
+        if self._config.standby is None:
+            if key:
+                save_standby_key(disk, key)
+            save_standby_source(disk, self._source)
+        return keys
+
+    def _noted_key(self, disk: RealDisk) -> bytes:
+        """Return the key file that an earlier rejoin has saved on `disk`, or b"" if there is none."""
+        noted = standby_key_path(disk) if is_standby_of(disk, self._target) else None
+        return b"" if noted is None else read_whole(disk, noted.name)
+
+    def _checked_keys(self, key: bytes) -> BackupKeys:
+        """Return the keys that [standby] names, or else those in the key file `key`. Raises ConfigError."""
         if self._config.standby is not None:
-            return open_backups(self._source, self._config.standby.key)
+            return BackupKeys.load(self._config.standby.key)
         assert self._config.backup is not None
-        noted = standby_key_path(self._disk) if is_standby_of(self._disk, self._target) else None
-        key = asked.identity or (b"" if noted is None else read_whole(self._disk, noted.name))
         if self._config.backup.key is None and key:
             raise ConfigError("the backup is not encrypted: leave out --identity")
         if self._config.backup.key is not None and not key:
@@ -209,10 +241,7 @@ class NodeRejoin:
                 "the backup is encrypted, and a standby's nodes must read it. Add --identity backup.identity: each "
                 "data directory gets a copy"
             )
-        if key:
-            save_standby_key(disk, key)
-        backups = open_backups(self._source, standby_key_path(disk))
-        if backups.objects.keys.signed_by != BackupKeys.load(self._config.backup.key).signed_by:
+        keys = BackupKeys.parse(key, "--identity") if key else BackupKeys()
+        if keys.signed_by != BackupKeys.load(self._config.backup.key).signed_by:
             raise ConfigError("--identity does not belong to the key under [backup]: expected the file made with it")
-        save_standby_source(disk, self._source)
-        return backups
+        return keys

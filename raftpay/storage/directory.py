@@ -220,6 +220,11 @@ class DirectorySwap:
         return next((int(name.removeprefix(_READY), 16) for name in self._disk.list() if name.startswith(_READY)), 0)
 
     @property
+    def ready_path(self) -> Path:
+        """Return the folder of the replacement data that is complete and waiting."""
+        return self._path / f"{_READY}{self.ready:x}"
+
+    @property
     def aside(self) -> Path | None:
         """Return the folder to which old data was most recently moved, or None."""
         return max((self._path / name for name in self._disk.list() if name.startswith(ASIDE_PREFIX)), default=None)

@@ -7,15 +7,20 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.admin.rejoin import SiteRejoin
 from raftpay.backup.keys import make_key_files
 from raftpay.backup.repository import open_backups
 from raftpay.client import Client, NotCommitted
 from raftpay.config import load
+from raftpay.errors import Rejected
+from raftpay.failover.host_restore import first_members
 from raftpay.lab.drills.system.bucket_route import BucketRoute
 from raftpay.lab.drills.system.sites import wait_until
 from raftpay.ledger import Account, CreateTransferResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
+from raftpay.protocol import Rejoin
+from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
 from tests.conftest import QUICK
 from tests.failover.test_rejoin import conditions, run, unstarted
@@ -124,3 +129,40 @@ def test_a_lazy_standby_of_an_encrypted_bucket_is_promoted_and_outlasts_an_outag
         check_completes(new)
         assert wait_until(lambda: not keys_left(old) and "refund-1" in run(old, "transfer show refund-1 --local", None))
         assert "history is complete" in old.log_path("n1").read_text()
+
+
+@pytest.mark.long
+def test_a_rejoin_stores_no_key_until_it_is_final(tmp_path: Path) -> None:
+    (tmp_path / "target").mkdir()
+    url, identity = (tmp_path / "target").as_uri(), tmp_path / "identity"
+    backup = f'[backup]\ntarget = "{url}"\nkey = "{tmp_path}/key"\n[standby]\nsource = "{url}"\nkey = "{identity}"\n'
+    with ExitStack() as opened:
+        old = opened.enter_context(with_a_sealed_segment(tmp_path, url))
+        new = unstarted(tmp_path / "new", old.config.cluster_id, QUICK + backup)
+        run(new, f"restore --from {url} --identity {identity} --lazy")
+        opened.enter_context(new)
+        opened.callback(new.kill_all)
+        run(new, "standby switch --yes")
+        site, members = SiteRejoin(old.config, None, 60), encode_members(first_members(old.config))
+        state = site.look()["n1"]
+
+        # One node fails in its restore, and the command dies after the others have finished theirs.
+        with pytest.raises(Rejected, match="is in no backup"):
+            site._ask("n1", Rejoin("prepare_lazily", identity.read_bytes(), state.live, state.index + 10**6, members))
+        assert list(old.directory.rglob("*.identity")) == []
+        site._ask_all(Rejoin("prepare_lazily", identity.read_bytes(), state.live, state.index, members))
+        assert len(list(old.directory.glob(f"*/rejoin-ready-*/{HISTORY_SOURCE_NAME}"))) == 3
+        assert list(old.directory.rglob("*.identity")) == []
+
+        # A node that has restarted meanwhile must be given the key again.
+        commit = Rejoin("commit", live=state.live, founding_id=bootstrap_id(members))
+        old.kill("n2")
+        old.start_node("n2")
+        with pytest.raises(Rejected, match="Add --identity"):
+            site._ask("n2", commit)
+        (tmp_path / "target" / "history").rename(tmp_path / "hidden")
+        site._ask("n1", commit)
+        run(old, f"standby rejoin --lazy --identity {identity}")
+
+        assert (keys_left(old), len(list(old.directory.glob("*/backup.identity")))) == (3, 3)
+        assert {one.founding_id for one in site.look().values()} == {bootstrap_id(members)}
