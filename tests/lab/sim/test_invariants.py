@@ -220,9 +220,10 @@ def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) ->
     for items in ("state_items", "history_items"):
         monkeypatch.setattr(f"raftpay.replica.scrubber.{items}", lambda *_, **__: [])
 
-    outcome = first_failure(range(40), SimPlan(0, kinds=("unreadable",)))
+    # In some runs a node needs the unrepaired file and stops, before the check at the end can look at it.
+    violations = (simulate(SimPlan(seed, kinds=("unreadable",))).violation for seed in range(40))
 
-    assert outcome.violation == "damage is repaired"
+    assert "damage is repaired" in violations
 
 
 def test_a_node_that_goes_on_with_a_diverged_ledger_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
