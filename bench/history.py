@@ -15,7 +15,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -32,6 +32,7 @@ from raftpay.lab.drills.load import run_load
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
+from raftpay.protocol.status import NodeStatus
 
 MILLION = 1_000_000
 TURN = WindowSizes().segment_entries - 100
@@ -126,22 +127,22 @@ class Ledger:
         self.wait_back(name)
         return time.perf_counter() - began_s, processor_s(self.cluster, name)
 
-    def wait_back(self, name: str, *, needs_history: bool = True) -> None:
-        """Wait until the node votes and has applied all, and with `needs_history` until it has all history."""
+    def wait_until(self, name: str, is_met: Callable[[NodeStatus], object]) -> None:
+        """Wait until the node votes, knows a leader, and has a status that meets the condition."""
         cluster = self.cluster
-        index = max(
-            cluster.wait_answer(other, timeout_s=DEADLINE_S).applied_index for other in self.running if other != name
-        )
-        while not (
-            (status := cluster.probe(name, timeout_s=10))
-            and status.is_voter
-            and status.leader
-            and status.applied_index >= index
-            and not (needs_history and status.history)
-        ):
+        while not ((found := cluster.probe(name, timeout_s=10)) and found.is_voter and found.leader and is_met(found)):
             if name in cluster.died():
                 raise RuntimeError(cluster.describe_death(name))
             time.sleep(0.05)
+
+    def applied_by_others(self, name: str) -> int:
+        others = (other for other in self.running if other != name)
+        return max(self.cluster.wait_answer(other, timeout_s=DEADLINE_S).applied_index for other in others)
+
+    def wait_back(self, name: str) -> None:
+        """Wait until the node votes, has applied all, and has all history."""
+        index = self.applied_by_others(name)
+        self.wait_until(name, lambda status: status.applied_index >= index and not status.history)
 
     def stop(self, name: str) -> None:
         assert self.cluster.stop_node(name, timeout_s=DEADLINE_S)
@@ -223,17 +224,22 @@ def time_searches(young: Ledger, old: Ledger, where: str) -> None:
         )
 
 
-def time_refill(ledger: Ledger, name: str) -> tuple[float, float]:
-    """Wipe a stopped node and start it. Returns the seconds until it votes, and until it has all history."""
+def time_refill(ledger: Ledger, name: str) -> tuple[float, float, float]:
+    """Wipe a stopped node and start it. Return the seconds until it votes, has applied the log, and has all history.
+
+    It applies the log later than it votes if an entry after the snapshot reverses an old transfer.
+    """
     aside = put_aside(ledger.cluster.config, name, leader_within_s=DEADLINE_S)
     assert aside is not None
     shutil.rmtree(aside)
-    began_s = time.perf_counter()
+    index, began_s = ledger.applied_by_others(name), time.perf_counter()
     ledger.cluster.start_node(name)
-    ledger.wait_back(name, needs_history=False)
+    ledger.wait_until(name, lambda status: status.commit_index >= index)
     vote_s = time.perf_counter() - began_s
+    ledger.wait_until(name, lambda status: status.applied_index >= index)
+    applied_s = time.perf_counter() - began_s
     ledger.wait_back(name)
-    return vote_s, time.perf_counter() - began_s
+    return vote_s, applied_s, time.perf_counter() - began_s
 
 
 def compare_refills(kinds: Sequence[str], sizes: Sequence[int]) -> None:
@@ -252,11 +258,11 @@ def compare_refills(kinds: Sequence[str], sizes: Sequence[int]) -> None:
             for _ in range(RESTARTS):
                 turns.append(time_refill(ledger, wiped))
                 ledger.stop(wiped)
-            vote_s, complete_s = map(statistics.median, zip(*turns, strict=True))
+            vote_s, applied_s, complete_s = map(statistics.median, zip(*turns, strict=True))
             votes_s.append(vote_s)
             say(
-                f"a wiped node votes after {vote_s:.2f} s with {ledger.payments.count:,} transfers, and has all "
-                f"history after {complete_s:.1f} s"
+                f"a wiped node votes after {vote_s:.2f} s with {ledger.payments.count:,} transfers, has applied "
+                f"the log after {applied_s:.1f} s, and has all history after {complete_s:.1f} s"
             )
     say(f"the vote takes {votes_s[-1] / votes_s[0]:.2f} times as long at the larger size (goal: at most 1.5)")
 
