@@ -269,7 +269,7 @@ def compare_refills(kinds: Sequence[str], sizes: Sequence[int]) -> None:
 
 def refill(old: Ledger, name: str) -> None:
     megabytes, limit = old.size_bytes("archive/*") / 1e6, old.cluster.config.snapshot.fetch_rate_bytes_max / 1e6
-    vote_s, seconds = time_refill(old, name)
+    vote_s, _, seconds = time_refill(old, name)
     used_s = processor_s(old.cluster, name)
     say(
         f"a wiped node votes after {vote_s:.1f} s. It fetches {megabytes:,.0f} MB in {seconds:.0f} s, with "
