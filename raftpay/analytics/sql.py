@@ -148,6 +148,10 @@ def _load_segments(connection: "DuckDBPyConnection", manifests: Sequence[Manifes
         for one in manifests
     ]
     columns = dict(zip(numbers, np.array(lines, np.int64).reshape(-1, len(numbers)).T.copy(), strict=True))
+    for name in numbers[:-1]:
+        # Programs rely on these columns being INTEGER for as long as their values fit.
+        if columns[name].max(initial=0) < 2**31:
+            columns[name] = columns[name].astype(np.int32)
     connection.register("rows_to_load", columns | {"digest": np.array([one.digest.hex() for one in manifests], object)})
     connection.execute(
         "CREATE TABLE segments AS SELECT * REPLACE (make_timestamp_ns(time) AS time, digest::VARCHAR AS digest) "

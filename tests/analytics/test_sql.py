@@ -161,6 +161,12 @@ def test_metadata_callers_transactions_and_reasons_stand_beside_older_rows(tmp_p
     ]
 
 
+def test_the_counts_of_segments_keep_the_type_that_earlier_releases_gave_them(sealed: Sealed) -> None:
+    query = "SELECT DISTINCT typeof(COLUMNS(* EXCLUDE (time, digest))) FROM segments"
+
+    assert sealed.ask(query) == [("INTEGER",) * 5]
+
+
 def test_failed_ids_and_segments_can_be_asked_for(sealed: Sealed) -> None:
     assert [id_ for _, id_, *_ in sealed.ask("SELECT * FROM failed ORDER BY number")] == sealed.plain.failed
     assert sealed.ask("SELECT number, first_row, rows, failed FROM segments") == [
