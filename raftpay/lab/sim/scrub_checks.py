@@ -155,8 +155,9 @@ class WatchedScrubbing(Scrubber):
     def _check_same(self, name: str, right: bytes) -> None:
         file = self._sim_disk.open(name)
         found = file.pread(file.size(), 0)
-        # A columnar lookup file is rebuilt as a row-major one once the cluster has been upgraded.
-        if found != right and (right[:8], found[:8]) != (b"raftpayL", b"raftpayR"):
+        # A lookup file may be rebuilt in its other layout. A node writes the row-major one only while it knows that the
+        # cluster has been upgraded, which it may have to learn again after a restart.
+        if found != right and {right[:8], found[:8]} != {b"raftpayL", b"raftpayR"}:
             raise self._violated("repairs are right", f"reports {name} as repaired, and it differs from before")
 
     def _violated(self, promise: str, what: str) -> ViolationError:
