@@ -229,9 +229,11 @@ class WriteMethods(ClientCore):
             await self._ask(Operations.wait_for_backup, rows.Request(), deadline_s=deadline_s)
         except ClientError as error:
             cause = error.__cause__ if isinstance(error.__cause__, Rejected) else error
+            rejection = cause if isinstance(cause, Rejected) else None
             raise OutcomeUnknown(
                 f"the ledger has answered, but the answer is not known to be in the backup: {cause.args[0]}",
-                "Send the same request again",
+                "Correct that first, then send the same request again" if rejection else "Send the same request again",
+                rejection=rejection,
             ) from cause
 
     async def _create_backed_up(

@@ -292,16 +292,30 @@ def test_one_request_waits_for_an_asynchronous_backup(run_cluster: RunCluster, t
             leader, _ = await begun(cluster, target)
             async with AsyncClient(cluster.config.client_addresses) as client:
                 refuse("log-")
-                with pytest.raises(OutcomeUnknown, match="not known to be in the backup"):
+                with pytest.raises(OutcomeUnknown, match="not known to be in the backup") as caught:
                     await client.create_transfer(
                         Transfer("t1", "alice", "bob", 1), wait_for_backup=True, deadline_s=0.5
                     )
+                assert caught.value.rejection is None
                 refuse(None)
 
                 again = await client.create_transfer(Transfer("t1", "alice", "bob", 1), wait_for_backup=True)
 
                 assert again.result.wire_name == "exists"
                 assert BackupRepository(FolderStore(target)).history("test").end >= leader.raft.applied_index
+
+    run_scenario(scenario)
+
+
+def test_a_wait_for_a_backup_that_does_not_exist_does_not_ask_for_a_plain_retry(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY) as cluster:
+            await cluster.leader()
+            async with AsyncClient(cluster.config.client_addresses) as client:
+                with pytest.raises(OutcomeUnknown, match=r"makes no backup.*Correct that first") as caught:
+                    await client.create_transfer(Transfer("t1", "alice", "bob", 1), wait_for_backup=True)
+
+                assert caught.value.rejection is not None
 
     run_scenario(scenario)
 
