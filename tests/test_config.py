@@ -10,11 +10,14 @@ import pytest
 from raftpay.addresses import split_address
 from raftpay.config import (
     BackupConfig,
+    ClocksConfig,
     ClusterConfig,
     CommitConfig,
+    HistoryConfig,
     JournalConfig,
     LimitsConfig,
     RaftConfig,
+    ScrubConfig,
     SnapshotConfig,
     StandbyConfig,
     TlsConfig,
@@ -32,6 +35,9 @@ SECTIONS = {
     "commit": CommitConfig,
     "journal": JournalConfig,
     "snapshot": SnapshotConfig,
+    "clocks": ClocksConfig,
+    "scrub": ScrubConfig,
+    "history": HistoryConfig,
 }
 GOOD = render_local(cluster_id="pay-1", ports=[(7101, 7201), (7102, 7202), (7103, 7203)])
 
