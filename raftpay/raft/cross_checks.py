@@ -14,7 +14,9 @@ the majority's digest, and a node that has a different one stops.
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+from msgspec import Struct
 
 from raftpay.errors import ClockError, DivergedLedgerError
 from raftpay.raft.membership import Membership
@@ -31,7 +33,7 @@ _CLOCK_MAX: Final = 2**63 - 1
 IsMajority = Callable[[Iterable[str]], bool]
 
 
-class ClockOffset(NamedTuple):
+class ClockOffset(Struct, frozen=True, gc=False):
     """How far a peer's wall clock is ahead of our monotonic clock: between `low` and `high`, measured at `at_ns`."""
 
     low: int
@@ -87,13 +89,13 @@ class ClusterClock:
         now_ns = self._steady_ns()
         if not 0 < sent_ns <= now_ns:
             return
-        reading = ClockOffset(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
+        low, high = clock_ns - now_ns, clock_ns - sent_ns
         if peer in self._offsets:
             # Narrow the new bounds with the old ones. If they do not overlap, the peer's clock was set: keep the new.
-            low, high = self._offsets[peer].at(now_ns)
-            both = ClockOffset(max(low, reading.low), min(high, reading.high), now_ns)
-            reading = both if both.low <= both.high else reading
-        self._offsets[peer] = reading
+            old_low, old_high = self._offsets[peer].at(now_ns)
+            if old_low <= high and low <= old_high:
+                low, high = max(low, old_low), min(high, old_high)
+        self._offsets[peer] = ClockOffset(low, high, now_ns)
 
     def forget(self, peer: str) -> None:
         """Forget the clock of a disconnected peer, because it may be reset while the peer is unreachable."""
@@ -188,11 +190,13 @@ class DivergenceDetector:
         self._turns = 1
         self._dispute: DigestDispute | None = None
         self._is_leader_in_doubt = False
+        # True if a digest of this node or of the majority has been added since the last comparison.
+        self._is_check_due = False
 
     def record_sample(self, index: int, digest: int, turns: int = 1) -> None:
         """Record this node's ledger digest after entry `index`. It is compared at the next heartbeat."""
         self._turns = turns
-        _keep(self._own, index, digest)
+        self._keep(self._own, index, digest)
 
     def to_followers(self) -> tuple[int, int, bool]:
         """Return the newest index and digest on which a majority agrees, and whether there is a dispute."""
@@ -202,8 +206,8 @@ class DivergenceDetector:
         """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
         self._dispute, self._is_leader_in_doubt = None, is_in_doubt
         self._reported.clear()
-        if index:
-            _keep(self._majority, index, digest)
+        if index and self._majority.get(index) != digest:
+            self._keep(self._majority, index, digest)
         self._check()
 
     def to_leader(self) -> tuple[int, int]:
@@ -229,7 +233,7 @@ class DivergenceDetector:
         dispute = self._dispute
         for digest in set(digests.values()):
             if self._is_majority([name for name, other in digests.items() if other == digest]):
-                _keep(self._majority, index, digest)
+                self._keep(self._majority, index, digest)
                 del self._reported[index]
                 if dispute is not None and index >= dispute.index:
                     dispute.left -= 1
@@ -239,13 +243,20 @@ class DivergenceDetector:
             since_s = now() if dispute is None else dispute.since_s
             self._dispute = DigestDispute(index, sorted(digests), since_s, self._turns)
 
+    def _keep(self, samples: dict[int, int], index: int, digest: int) -> None:
+        samples[index], self._is_check_due = digest, True
+        _forget(samples)
+
     def _check(self) -> None:
+        if not self._is_check_due:
+            return
         for index, digest in self._majority.items():
             if self._own.get(index, digest) != digest:
                 raise DivergedLedgerError(
                     f"the ledger of {self._name} has diverged from the majority after entry {index}, so the node "
                     f"stops. Test its memory and disk, then run `raftpay node rebuild --name {self._name}`"
                 )
+        self._is_check_due = False
 
     @property
     def may_have_diverged(self) -> bool:
@@ -269,11 +280,6 @@ class DivergenceDetector:
             f"that are down. If you cannot, restart {differing} to reload their ledgers from disk, except a node that "
             "has logged a corrupt snapshot or log"
         )
-
-
-def _keep(samples: dict[int, int], index: int, digest: int) -> None:
-    samples[index] = digest
-    _forget(samples)
 
 
 def _forget(by_index: dict[int, Any]) -> None:  # The type is Any because only the keys are used.

@@ -71,7 +71,7 @@ class Elections:
         """Restart the election timer with a new random timeout (Raft paper 5.2)."""
         timeouts = self._timeouts
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
-        self.deadline_s = now() + timeout_s + self._grace_s
+        self.deadline_s = now() + timeout_s + (0.0 if self._busy_term is None else self._grace_s)
 
     # ---- long work must not cause an election, because a new leader would have the same work to do
 
@@ -90,8 +90,9 @@ class Elections:
 
     def note_busy(self, *, is_busy: bool) -> None:
         """Delay this follower's next election while its leader reports being busy, and undo the delay afterwards."""
-        grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
-        self.deadline_s += self._grace_s - grace_s
+        if is_busy or self._busy_term is not None:
+            grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
+            self.deadline_s += self._grace_s - grace_s
 
     def working(self) -> Outgoing:
         """Return a keep-alive for the leader if this follower is too busy applying entries to answer heartbeats."""

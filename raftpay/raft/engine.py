@@ -167,14 +167,10 @@ class Engine:
         A follower lets a few entries collect until the next tick, since batches apply faster, unless a read is waiting.
         """
         state = self.state
-        if state.applied_index >= state.commit_index or self.applier.is_paused or self.gate.is_holding:
+        if state.applied_index >= state.commit_index or self.applier.is_paused:
             return False
-        return (
-            state.role == LEADER
-            or state.applied_index < self.applier.due_index
-            or self.reads.is_waiting
-            or not self._is_backlog_small()
-        )
+        is_due = state.role == LEADER or state.applied_index < self.applier.due_index or self.reads.is_waiting
+        return (is_due or not self._is_backlog_small()) and not self.gate.is_holding
 
     def _is_backlog_small(self) -> bool:
         return self.log.journal.bytes_after(self.state.applied_index) <= SMALL_BACKLOG_BYTES

@@ -25,50 +25,56 @@ class NodeInvariants:
         self._commit_index = self._applied_index = 0
         # The term of the entry at `_commit_index`, or None if that entry was not in the log.
         self._commit_term: int | None = None
+        # The journal's `cut_count` at the previous check.
+        self._cut_count = log.journal.cut_count
         # The term in which this node last led, and the end of its log at that time.
         self._led_term = self._led_last_index = 0
 
     # ---- after an event
 
     def check_state(self) -> None:
-        """Check that the term, vote and indexes are consistent, and have not gone back since the previous call."""
-        self._check_term()
-        self._check_indexes()
-        if self._state.role == LEADER:
-            self._check_leader()
+        """Check that the term, vote and indexes are consistent, and have not gone back since the previous call.
 
-    def _check_term(self) -> None:
-        term, saved_term, voted_for = self._state.term, self._hard_state.term, self._hard_state.voted_for
+        This runs seven times for each entry in a cluster of three, so it avoids calls.
+        """
+        state, journal = self._state, self._journal
+        term, (saved_term, voted_for) = state.term, self._hard_state.term_and_vote
         assert term >= self._term, f"the term went back from {self._term} to {term}"
         assert term == saved_term, f"the term is {term}, but {saved_term} is saved"
-        assert term > self._term or self._voted_for in (None, voted_for), (
+        assert voted_for == self._voted_for or term > self._term or self._voted_for is None, (
             f"the vote in term {term} changed from {self._voted_for} to {voted_for}"
         )
         self._term, self._voted_for = term, voted_for
 
-    def _check_indexes(self) -> None:
-        journal, commit, applied = self._journal, self._state.commit_index, self._state.applied_index
-        last, members_index = journal.last_index, self._log.configurations.index
+        commit, applied, last = state.commit_index, state.applied_index, journal.last_index
         assert commit >= self._commit_index, f"the commit index went back from {self._commit_index} to {commit}"
         assert applied >= self._applied_index, f"the applied index went back from {self._applied_index} to {applied}"
         assert applied <= commit, f"entry {applied} is applied, but the commit index is {commit}"
         assert commit <= last, f"entry {commit} is committed, but the log ends at {last}"
-        assert members_index <= last, f"the members are those of entry {members_index}, but the log ends at {last}"
-        # Check that no committed entry has changed. Checking the last one is enough (Raft paper 5.3). The check is
-        # skipped if a snapshot has replaced that entry.
-        assert self._commit_term is None or self._term_at(self._commit_index) in (None, self._commit_term), (
-            f"the committed entry {self._commit_index} of term {self._commit_term} was replaced"
+        assert self._log.configurations.index <= last, (
+            f"the members are those of entry {self._log.configurations.index}, but the log ends at {last}"
         )
+        if journal.cut_count != self._cut_count:
+            self._check_committed_entry()
         if commit > self._commit_index:
-            self._commit_index, self._commit_term = commit, self._term_at(commit)
+            self._commit_index = commit
+            self._commit_term = journal.term_at(commit) if commit >= journal.first_index else None
         self._applied_index = applied
+        if state.role == LEADER:
+            self._check_leader(term, last)
 
-    def _term_at(self, index: int) -> int | None:
-        return self._journal.term_at(index) if index >= self._journal.first_index else None
+    def _check_committed_entry(self) -> None:
+        """Check that no committed entry was replaced. Checking the last one is enough (Raft paper 5.3)."""
+        journal, index, term = self._journal, self._commit_index, self._commit_term
+        # Nothing can be checked if a snapshot has replaced that entry.
+        assert term is None or index < journal.first_index or journal.term_at(index) == term, (
+            f"the committed entry {index} of term {term} was replaced"
+        )
+        self._cut_count = journal.cut_count
 
-    def _check_leader(self) -> None:
-        term, last, last_term = self._state.term, self._journal.last_index, self._journal.last_term
-        assert term > self._led_term or last >= self._led_last_index, (
+    def _check_leader(self, term: int, last: int) -> None:
+        last_term = self._journal.last_term
+        assert last >= self._led_last_index or term > self._led_term, (
             f"the leader's log shrank from {self._led_last_index} to {last} entries in term {term}"
         )
         assert last_term == term, f"the leader's log ends with an entry of term {last_term} in term {term}"

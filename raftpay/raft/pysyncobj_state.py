@@ -79,6 +79,12 @@ class _NoPoller:
         return
 
 
+class _Node(Node):  # type: ignore[misc]  # PySyncObj ships no types
+    """A node that is hashed without a Python call. That is right because `RaftState` makes only one for each name."""
+
+    __hash__ = object.__hash__
+
+
 class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
     """Replaces PySyncObj's transport, and collects the messages that it sends until the engine takes them."""
 
@@ -127,7 +133,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self._sent = _Sent(self)
         others = [self._node(name) for name in sorted(options.peers) if name != options.name]
         conf = _configuration(options, log, on_role)
-        super().__init__(Node(options.name), others, conf, nodeClass=Node, transport=self._sent)
+        super().__init__(self._node(options.name), others, conf, nodeClass=Node, transport=self._sent)
         # Turn off socket polling. PySyncObj owns no sockets here, and the system call would be a third of each tick.
         self._poller = _NoPoller()
 
@@ -254,7 +260,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     def _node(self, name: str) -> Node:
         if name not in self._nodes:
-            self._nodes[name] = Node(name)
+            self._nodes[name] = _Node(name)
         return self._nodes[name]
 
     # ---- overridden behaviour ---------------------------------------------------------------------------------------

@@ -71,6 +71,10 @@ class HardStateFile:
         return self._body.voted_for
 
     @property
+    def term_and_vote(self) -> tuple[int, str | None]:
+        return self._body.term, self._body.voted_for
+
+    @property
     def incarnation(self) -> int:
         return self._body.incarnation
 

@@ -88,6 +88,7 @@ class Journal:
         self.first_index = segments[0].first_index
         self.last_index = self._active.last_index
         self.last_term = self._active.last_term
+        self.cut_count = 0  # The number of truncations and resets so far. Nothing else lets an entry be replaced.
         # All entries up to this index are on disk. Truncating, resetting or rewriting lowers it.
         self.synced_index = self.last_index
         # Raft's commit index. It is saved with each sync, for offline tools such as `raftpay recover`.
@@ -388,6 +389,7 @@ class Journal:
         self._active = segment
         self._prepare_at = segment.size // 2
         segment.forget_from(index)
+        self.cut_count += 1
         self.last_index, self.last_term = segment.last_index, segment.last_term
         self.synced_index = min(self.synced_index, self.last_index)
         for job in self._jobs:
@@ -442,6 +444,7 @@ class Journal:
         self._prepare_at = self._active.size // 2
         self.first_index, self.last_index, self.last_term, self.synced_index = index + 1, index, term, index
         self._cache = PayloadCache(index + 1, self._options.cache_bytes)
+        self.cut_count += 1
         for job in self._jobs:
             job.index = min(job.index, index)
         self._close_retired()

@@ -86,17 +86,26 @@ class FrameDecoder:
         self._buffer = bytearray()
         # For each priority, the parts of its incomplete payload that have arrived.
         self._begun: tuple[list[bytes], ...] = tuple([] for _ in FramePriority)
-
-    @property
-    def has_partial_payload(self) -> bool:
-        """Return whether only a part of some payload has arrived."""
-        return bool(self._buffer or any(self._begun))
+        # True while only a part of some payload has arrived.
+        self.has_partial_payload = False
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take bytes as they arrive and return the payloads that are now complete, in order.
 
         Raises FrameError for a length over the limit or a wrong crc; the caller closes the connection.
         """
+        if not self.has_partial_payload and (length := len(data) - HEADER_BYTES) >= 0:
+            # Usually the data is exactly one intact frame with a whole payload.
+            word, crc = _HEADER.unpack_from(data)
+            if word & _LENGTH == length <= self.frame_bytes_max and (flags := word >> _FLAGS_SHIFT) < len(self._begun):
+                payload = data[HEADER_BYTES:]
+                if crc32c(payload, flags) == crc:
+                    return [payload]
+        payloads = self._split(data)
+        self.has_partial_payload = bool(self._buffer or any(self._begun))
+        return payloads
+
+    def _split(self, data: bytes) -> list[bytes]:
         received: bytes | bytearray = data
         if self._buffer:
             self._buffer += data
@@ -106,9 +115,7 @@ class FrameDecoder:
         while (start := position + HEADER_BYTES) <= size:
             word, crc = _HEADER.unpack_from(received, position)
             flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
-            # Most frames contain a whole payload. Those skip the slower checks of `_continued`.
-            is_whole = flags < len(self._begun) and not self._begun[flags] and length <= self.frame_bytes_max
-            begun = self._begun[flags] if is_whole else self._continued(flags, length)
+            begun = self._continued(flags, length)
             if start + length > size:
                 break
             position = start + length
