@@ -12,6 +12,7 @@ log is growing:
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -40,6 +41,8 @@ class PaymentPriority:
 
     def __init__(self, last_index: Callable[[], int]) -> None:
         self._last_index, self._loop = last_index, asyncio.get_running_loop()
+        # Slices are timed with this clock, because that of uvloop counts whole milliseconds.
+        self.now_s = time.monotonic if type(self._loop).__module__.startswith("uvloop") else self._loop.time
         # The newest index that was seen, and when it was first seen.
         self._index, self._grown_s = last_index(), float("-inf")
         # The time at which each resting connection may go on, and the latest such time for each caller.

@@ -59,7 +59,7 @@ class QueryScheduler:
 
     def __init__(self, name: str, run_job: RunJob, priority: PaymentPriority) -> None:
         self._name, self._run_job, self._priority = name, run_job, priority
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._now_s = asyncio.get_running_loop(), priority.now_s
         # The queries of each connection, in order of arrival.
         self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
         # For each caller, the connections whose next query can run. Callers and connections take turns in this order.
@@ -124,7 +124,7 @@ class QueryScheduler:
             table.clear()
 
     def _answer_some(self) -> None:
-        now_s = self._loop.time()
+        now_s = self._now_s()
         end = now_s + self._priority.slice_s
         self.slice_count += 1
         while self._ready:
@@ -137,7 +137,7 @@ class QueryScheduler:
                 continue
             step = self._run_step(queue[0])
             # While nobody else waits for a turn, go straight on from one light query of the connection to its next.
-            while step is _DONE and not self._ready and _are_light(queue, name) and self._loop.time() < end:
+            while step is _DONE and not self._ready and _are_light(queue, name) and self._now_s() < end:
                 self.update_counts(queue.popleft()[0], -1)
                 step = self._run_step(queue[0])
             if step is _DONE:
@@ -152,7 +152,7 @@ class QueryScheduler:
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
                 self._make_ready(name, connection)
-            begun_s, now_s = now_s, self._loop.time()
+            begun_s, now_s = now_s, self._now_s()
             self._priority.charge(connection, now_s - begun_s)
             if now_s >= end:
                 break
@@ -160,7 +160,7 @@ class QueryScheduler:
         if self._is_due:
             self.interruption_count += 1
             # If the queries ran much longer than SLICE_S, pause briefly so that payments get the event loop.
-            if (over_s := self._loop.time() - end) > SLICE_S:
+            if (over_s := self._now_s() - end) > SLICE_S:
                 self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)
             else:
                 self._loop.call_soon(self._answer_some)
@@ -187,7 +187,7 @@ class QueryScheduler:
 
     def _run_long(self, work: LongWork) -> None:
         """Run the queries that wait for this kind of work, for one slice of time or until one needs the disk."""
-        end = self._loop.time() + self._priority.slice_s
+        end = self._now_s() + self._priority.slice_s
         self.slice_count += 1
         while queue := self._long.get(work):
             step = self._run_step(queue[0])
@@ -201,7 +201,7 @@ class QueryScheduler:
                 self.update_counts(query[0], -1)
                 if isinstance(step, LongWork):
                     self._set_aside(step, query)
-            if queue and self._loop.time() >= end:
+            if queue and self._now_s() >= end:
                 self.interruption_count += 1
                 self._loop.call_soon(self._run_long, work)
                 return

@@ -1,8 +1,11 @@
 """While there are payments, costly work leaves them a share of the event loop. The loop and its clock are simulated."""
 
+import asyncio
+import time
 from itertools import count, pairwise
 
 import pytest
+import uvloop
 
 from raftpay.config import LimitsConfig
 from raftpay.lab.sim.runtime import NodeLoop, SimScheduler
@@ -68,6 +71,26 @@ def test_queries_run_in_shorter_slices_while_the_log_grows(schedule, is_log_grow
 
     assert len(node.steps) == 1000
     assert node.queries.slice_count == pytest.approx(0.01 / slice_s, rel=0.25)
+
+
+def test_a_short_slice_ends_in_time_although_uvloop_counts_whole_milliseconds():
+    async def count_slices():
+        queries = QueryScheduler("n1", lambda _, then: then(), PaymentPriority(count().__next__))
+        done = asyncio.Event()
+
+        def steps():
+            for _ in range(20):
+                end_s = time.monotonic() + 1.1 * SHORT_SLICE_S
+                while time.monotonic() < end_s:
+                    continue
+                yield
+            done.set()
+
+        queries.add(RpcCall(Collected(GREEDY), 0), steps())
+        await done.wait()
+        return queries.slice_count
+
+    assert uvloop.run(count_slices()) == 21
 
 
 @pytest.mark.parametrize("connections", [1, 4])
