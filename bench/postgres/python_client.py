@@ -22,6 +22,7 @@ from raftpay import Account, AccountFlag, AccountQuery, AsyncClient, Transaction
 from raftpay.config import load
 
 BATCH: Final = 8000
+NO_OVERDRAFT: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 OVERDRAFT_LIMIT: Final = 10**12
 
 
@@ -44,8 +45,7 @@ class Wallets:
 
     async def fill(self) -> list[int]:
         """Open the accounts and make the history. Returns times at which it was growing."""
-        limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-        accounts = [Account(name, "EUR", flags=limited, overdraft_limit=OVERDRAFT_LIMIT) for name in self._names]
+        accounts = [Account(name, "EUR", flags=NO_OVERDRAFT, overdraft_limit=OVERDRAFT_LIMIT) for name in self._names]
         assert await self._client.create_accounts([Account("w:quiet", "EUR"), *accounts])
         assert await self._client.create_transfer(Transfer("0", self._names[0], "w:quiet", 1))
         firsts = iter(range(0, self._transfers, BATCH))
@@ -155,7 +155,9 @@ async def obey(config_path: Path, token: str, sizes: dict[str, int]) -> None:
         config.client_addresses, deadline_s=120, certificate=config.certificate, token=token
     ) as client:
         wallets = Wallets(client, config_path.parent, **sizes)
-        await client.status()
+        # A client sends its lookups to a random node until a write has shown it the leader, and a follower answers
+        # them with fewer messages. Write first, or the ratios would depend on that chance.
+        assert await client.create_accounts([Account("w:first", "EUR", flags=NO_OVERDRAFT)])
         gc.freeze()
         print("null", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
