@@ -6,6 +6,7 @@
     paging_index.pxi    Run, which searches a file of the key index or of the index by account
     paging_output.pxi   Output and Form, which write msgpack
     paging_rows.pxi     RowReader, which loads and encodes one row
+    paging_walks.pxi    Walk and Page, which keep track of a query of the Replier
     paging_replies.pxi  Replier, which answers a whole query at once if nothing must be waited for
 
 Pager, in this file, reads the part of an account's page that is on disk, for the queries that Replier leaves to Python.
@@ -30,6 +31,7 @@ cdef extern from *:
     ctypedef unsigned long long uint128 "unsigned __int128"
     int leading_zeros "__builtin_clz" (uint32_t number) noexcept nogil
     int trailing_zeros "__builtin_ctz" (uint32_t number) noexcept nogil
+    void prefetch "__builtin_prefetch" (const void *address) noexcept nogil
 
 # These are the indexes of the columns of ledger/row.py, whose order never changes.
 cdef enum:
@@ -57,6 +59,7 @@ include "paging_files.pxi"
 include "paging_index.pxi"
 include "paging_output.pxi"
 include "paging_rows.pxi"
+include "paging_walks.pxi"
 include "paging_replies.pxi"
 
 

@@ -9,6 +9,7 @@ cdef enum:
     # A columnar file takes up to ten reads for a row. So a longer page is left to the Pager before any work is wasted.
     COLUMNAR_ITEMS_MAX = 100
     HITS_MAX = 8
+    PROBES_MAX = 2
     CHECKPOINT_ROWS = 32
     GROUP_SEGMENTS_MAX = 32
 
@@ -16,30 +17,6 @@ cdef enum:
 cdef enum:
     FROZEN = 32
     CLOSED = 64
-
-cdef struct Walk:
-    # The segments [start, stop) are still to be visited, in the direction of `step`. The index by account has been
-    # asked about the group of segments from `group` on, and `bits` says which of them have rows of the account.
-    int64 account, start, stop, step, group
-    uint32_t bits
-
-cdef struct Page:
-    # The page has `count` items so far. `next_row` is -1 until the page has ended before a row of the account.
-    int64 account, first, last, limit, looked_at_max, count, looked_at, next_row
-    bint newest_first, with_balances
-    Filter wanted
-
-cdef struct Totals:
-    int64 flags, amount
-
-
-cdef int64 _count_up_to(numbers, int64 count, int64 most) except -1:
-    """Return how many of the first `count` numbers of an ascending array are at most `most`."""
-    cdef int64 low = 0, middle
-    while low < count:
-        middle = (low + count) // 2
-        low, count = (middle + 1, count) if _cell(numbers, middle) <= most else (low, middle)
-    return low
 
 
 @cython.final
@@ -97,6 +74,11 @@ cdef class Replier(RowReader):
         `rows` has the number of each account or None, and `details` iterates over the details of those that exist.
         """
         accounts = tables.accounts
+        # These are the columns of an AccountRecord's numbers, in its order. Its other fields have None.
+        cdef tuple columns = (
+            None, None, accounts.codes, None, accounts.flags, accounts.limits, None, accounts.created_at,
+            accounts.debits_pending, accounts.debits_posted, accounts.credits_pending, accounts.credits_posted, None, None,
+        )
         self._start(tables)
         try:
             for account_id, row in zip(ids, rows):
@@ -104,7 +86,7 @@ cdef class Replier(RowReader):
                 if row is None:
                     self._reply.put(b"\xc0", 1)
                 else:
-                    self._put_account(accounts, account_id, row, next(details))
+                    self._put_account(accounts, columns, account_id, row, next(details))
             return self._reply.as_array(len(ids))
         finally:
             self._finish()
@@ -159,31 +141,32 @@ cdef class Replier(RowReader):
 
     # Accounts.
 
-    cdef int _put_account(self, accounts, str account_id, int64 row, tuple details) except -1:
+    cdef int _put_account(self, accounts, tuple columns, str account_id, int64 row, tuple details) except -1:
         """Append an AccountRecord. Its form has a placeholder for each field, in order."""
+        for column in columns:
+            if column is not None:
+                _prefetch_cell(column, row)
         cdef int64 guards = _cell(accounts.guards, row)
         cdef Form form = self._account_form
         cdef Py_ssize_t size
         cdef const char *data
-        cdef int at
+        cdef int at, next_text = 0
         (reference, metadata), changed = details, accounts.changed_metadata.get(row)
         status = "closed" if guards & CLOSED else "frozen" if guards & FROZEN else "open"
-        # A field is given as its text, or as the column of its number.
-        cdef tuple fields = (
-            account_id, self._currencies[row], accounts.codes, reference, accounts.flags, accounts.limits, status,
-            accounts.created_at, accounts.debits_pending, accounts.debits_posted, accounts.credits_pending,
-            accounts.credits_posted, None, accounts.callers[row],
-        )
-        assert len(fields) == form.count
+        # These are the fields that are not numbers. None stands for the metadata.
+        cdef tuple texts = (account_id, self._currencies[row], reference, status, None, accounts.callers[row])
+        assert len(columns) == form.count
         for at in range(form.count):
             form.put_literal(self._reply, at)
-            if fields[at] is None:
+            if columns[at] is not None:
+                self._reply.number(_cell(columns[at], row))
+                continue
+            if texts[next_text] is None:
                 data = PyUnicode_AsUTF8AndSize(metadata if changed is None else changed, &size)
                 self._put_metadata(data, size)
-            elif type(fields[at]) is str:
-                self._reply.name(fields[at])
             else:
-                self._reply.number(_cell(fields[at], row))
+                self._reply.name(texts[next_text])
+            next_text += 1
         return form.put_literal(self._reply, form.count)
 
     # The rows in memory (ledger/query/recent_history.py and ledger/tables/account_histories.py).
@@ -341,6 +324,11 @@ cdef class Replier(RowReader):
             return True
         return False
 
+    cdef bint _is_dense(self, int64 number) except -1:
+        """Return whether a segment's lookup file is open and row-major, and has an entry for each account on average."""
+        lookup = self._opened.get(number)
+        return lookup is not None and (<File?>lookup.compiled).entry_count >= _cell(self._sealed.account_ends, number)
+
     cdef bint _load_last_row(self, int64 account, int64 time) except -1:
         """Load the account's last row at or before `time`, with its balances. Return whether there is one."""
         if self._load_last_recent(account, time):
@@ -349,6 +337,13 @@ cdef class Replier(RowReader):
             return False
         cdef Walk walk = self._walk(account, 0, self._base, -1)
         walk.stop = min(walk.stop, <int64>self._end_until(time))
+        # Reading a directory costs less than asking the index, so begin with that where the account probably has rows.
+        for _ in range(PROBES_MAX):
+            if walk.start >= walk.stop or not self._is_dense(walk.stop - 1):
+                break
+            walk.stop -= 1
+            if self._load_last(self._open(walk.stop), account, self._base, time):
+                return True
         cdef int64 number = self._next_segment(&walk)
         while number >= 0 and not self._load_last(self._open(number), account, self._base, time):
             number = self._next_segment(&walk)
@@ -582,15 +577,3 @@ cdef class Replier(RowReader):
         cells[self._count + CAPTURED] = ending.amount if status == POSTED else 0
         cells[self._count + REMAINING] = cells[AMOUNT] if status == OPEN else 0
         return self._put_transfer(HELD, status)
-
-
-cdef inline void _pass(Walk *walk, int64 number) noexcept:
-    """Remove the segments up to and including `number` from a walk."""
-    if walk.step > 0:
-        walk.start = number + 1
-    else:
-        walk.stop = number
-
-
-cdef inline bint _is_full(const Page *page) noexcept:
-    return page.count == page.limit or page.looked_at == page.looked_at_max

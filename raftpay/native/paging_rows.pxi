@@ -56,6 +56,14 @@ cdef inline int64 _cell(column, int64 place) except? -1:
     return cells.data.as_ushorts[place] if cells.ob_descr.itemsize == 2 else cells.data.as_uchars[place]
 
 
+cdef inline int _prefetch_cell(column, int64 place) except -1:
+    """Start loading one number of a column into the processor's cache, so that several such loads overlap."""
+    cdef array cells = <array?>column
+    if 0 <= place < cells.ob_size:
+        prefetch(cells.data.as_chars + place * cells.ob_descr.itemsize)
+    return 0
+
+
 cdef class RowReader:
     """Has a current row, and appends its record to `_reply`. It serves one query at a time.
 

@@ -52,7 +52,9 @@ class TokenTracker:
     def current(self, caller: Caller) -> Caller:
         """Return the caller with the rights that it has now. It has none if its access was revoked or has expired."""
         entry = self._ledger.access.get(caller.name)
-        if entry is not None and (expires_at := entry.expires_at) and expires_at <= self._now_ns():
+        if entry is None:
+            return caller
+        if (expires_at := entry.expires_at) and expires_at <= self._now_ns():
             return Caller(caller.name, frozenset())
         return with_current_rights(caller, self._ledger.access)
 

@@ -260,6 +260,25 @@ def test_a_past_balance_is_found_among_imports_that_precede_an_expiry(node):
         assert encoded(node.quick.balance_at("a", time)) == encoded(node.kept.balance_at("a", time))
 
 
+@pytest.mark.parametrize(("idle_accounts", "needs_index"), [(0, False), (200, True)])
+def test_a_past_balance_needs_no_index_where_most_accounts_move(tmp_path, idle_accounts, needs_index):
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+        node, times = Node(archive, WindowSizes(20, 20)), []
+        for name in ("a", "b", *map(str, range(idle_accounts))):
+            node.apply(CreateAccounts([Account(name, "EUR")]), version=5)
+        for number in range(archive.by_account.width + 1):
+            node.apply(CreateTransfers([Transfer(f"t{number}-{at}", "a", "b", 1) for at in range(20)]), version=5)
+            times.append(node.kept.time - 7)
+        node.seal()
+        node.open_files()
+        (index_run,) = archive.by_account.runs
+        index_run.close()
+
+        found = node.quick.balance_at("a", times[5])
+
+        assert encoded(found) == encoded(None if needs_index else node.kept.balance_at("a", times[5]))
+
+
 def test_a_changed_hold_is_left_to_python(node):
     node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
     for flags in (POST | KEEP_REST, ADJUST, VOID):

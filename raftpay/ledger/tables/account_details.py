@@ -83,9 +83,11 @@ class AccountDetails:
         """Return the details of these accounts. This yields only if some of them are in files."""
         if len(rows) == 1:
             return [(yield from self._read_one(rows[0]))]
+        if not self.has_files:
+            return [*map(self.of, rows)]
         found: list[Details] = []
         for first in range(0, len(rows), _READ_AT_ONCE):
-            if first and self.has_files:
+            if first:
                 yield
             places = [divmod(row, self.group_accounts) for row in rows[first : first + _READ_AT_ONCE]]
             groups = {number: self._groups[number] for number, _ in places}
