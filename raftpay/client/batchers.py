@@ -27,6 +27,7 @@ from msgspec import Raw, Struct
 from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, EventBatch, join_events
 from raftpay.client.attempts import Sent, send_with_retries, try_send
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
+from raftpay.client.deadlines import DeadlineTimer
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, RetryState
 from raftpay.client.routing import Router
@@ -39,8 +40,6 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 REQUESTS_IN_FLIGHT_MAX: Final = 2
 # If more events than this are queued, new calls are refused at once.
 WAITING_EVENTS_MAX: Final = 1_000_000
-# Scan for calls past their deadline at most this often, because there may be very many calls.
-EXPIRE_EVERY_S: Final = 0.01
 # LingerBatcher delays calls for at most LINGER_S, and not at all once LINGER_EVENTS_MAX events are queued.
 LINGER_S: Final = 0.008
 LINGER_EVENTS_MAX: Final = 256
@@ -170,10 +169,9 @@ class Batcher(ABC, Generic[ResultsT]):
         self._waiting_events = 0
         # The unfinished requests. This is a dict because it is ordered: a set would make simulations nondeterministic.
         self._in_flight: dict[SharedRequest, None] = {}
-        # All unfinished calls, queued or sent. A single timer, `_timer`, enforces all their deadlines.
+        # All unfinished calls, queued or sent.
         self._calls: dict[BatchedCall, None] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_due_s = inf
+        self._deadlines = DeadlineTimer(self._expire_due)
         self._is_flush_due = False
         # True if the last request had one call and none was queued. The next call is then sent without waiting.
         self._has_single_caller = False
@@ -245,8 +243,7 @@ class Batcher(ABC, Generic[ResultsT]):
         is_alone = batch.is_alone or batch.count >= self._alone_count
         call = BatchedCall(batch, is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
         self._calls[call] = None
-        if call.ends_s < self._timer_due_s:
-            self._set_timer(call.ends_s)
+        self._deadlines.add(call.ends_s)
         self._waiting_events += batch.count
         return call
 
@@ -266,7 +263,7 @@ class Batcher(ABC, Generic[ResultsT]):
 
     async def close(self) -> None:
         """Fail every waiting call, with an error that says whether the call may have taken effect."""
-        self._set_timer(inf)
+        self._deadlines.cancel()
         tasks = [shared.task for shared in self._in_flight if shared.task is not None]
         for call in self._queue:
             call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", self._advice))
@@ -377,21 +374,14 @@ class Batcher(ABC, Generic[ResultsT]):
         if self._queue and not self._is_flush_due:
             self._flush_soon()
 
-    def _set_timer(self, due_s: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_due_s = due_s
-        self._timer = None if due_s == inf else self._loop.call_at(due_s, self._expire_due)
-
-    def _expire_due(self) -> None:
-        # A timer may fire slightly early, so treat its due time as reached.
-        now_s, next_s = max(self._loop.time(), self._timer_due_s), inf
+    def _expire_due(self, now_s: float) -> float:
+        next_s = inf
         for call in self._calls:
             if call.ends_s <= now_s:
                 self._expire(call)
             elif call.ends_s < next_s:
                 next_s = call.ends_s
-        self._set_timer(max(next_s, self._loop.time() + EXPIRE_EVERY_S))
+        return next_s
 
     def _expire(self, call: BatchedCall) -> None:
         if call.shared is not None:

@@ -16,8 +16,8 @@ from math import inf
 from typing import Final
 
 from raftpay.client.attempts import send_with_retries
-from raftpay.client.batchers import EXPIRE_EVERY_S
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
+from raftpay.client.deadlines import DeadlineTimer
 from raftpay.client.retries import RetryState, is_final
 from raftpay.client.routing import Router
 from raftpay.errors import ClientError, ProtocolError
@@ -36,6 +36,9 @@ DEADLINE_S_MIN: Final = 2.0
 REPLIES_PER_TURN: Final = 3
 HELD_S_MAX: Final = 0.005
 
+# How a query to a follower ends. None means that the follower was given up, and TimeoutError that the deadline passed.
+_Ending = ReplyOrError | TimeoutError | None
+
 
 class FollowerReads:
     """Sends queries to the least busy follower, and stops using followers that fail or lag.
@@ -49,14 +52,13 @@ class FollowerReads:
         # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
         # The queries that await a reply, by the address of the follower that was asked, each with the end of its
-        # deadline. A single timer enforces all these deadlines.
-        self._waiting: defaultdict[str, dict[asyncio.Future[ReplyOrError | None], float]] = defaultdict(dict)
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_due_s = inf
+        # deadline.
+        self._waiting: defaultdict[str, dict[asyncio.Future[_Ending], float]] = defaultdict(dict)
+        self._deadlines = DeadlineTimer(self._expire_due)
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._have_answered: set[str] = set()
         # The replies that are held back in favour of a write, each with the time at which it must be passed on.
-        self._held: deque[tuple[float, asyncio.Future[ReplyOrError | None], ReplyOrError]] = deque()
+        self._held: deque[tuple[float, asyncio.Future[_Ending], ReplyOrError]] = deque()
 
     async def renew(self, addresses: Sequence[str]) -> None:
         """Probe the followers at these addresses, and from now on use those that keep up with the leader."""
@@ -78,11 +80,10 @@ class FollowerReads:
         if connection is None:
             return None
         address = connection.address
-        answer: asyncio.Future[ReplyOrError | None] = self._loop.create_future()
+        answer: asyncio.Future[_Ending] = self._loop.create_future()
         waiting = self._waiting[address]
         waiting[answer] = ends_s
-        if ends_s < self._timer_due_s:
-            self._set_timer(ends_s)
+        self._deadlines.add(ends_s)
         if address not in self._watches:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
@@ -94,7 +95,7 @@ class FollowerReads:
             reply = None
         finally:
             del waiting[answer]
-        if reply is None and self._loop.time() >= ends_s:
+        if isinstance(reply, TimeoutError):
             raise TimeoutError
         if isinstance(reply, RpcResponse) and (reply.error is None or is_final(reply.error)):
             self._have_answered.add(address)
@@ -104,13 +105,13 @@ class FollowerReads:
         return None
 
     async def close(self) -> None:
-        self._set_timer(inf)
+        self._deadlines.cancel()
         watches = list(self._watches.values())
         for watch in watches:
             watch.cancel()
         await asyncio.gather(*watches, return_exceptions=True)
 
-    def _take_reply(self, answer: asyncio.Future[ReplyOrError | None], reply: ReplyOrError) -> None:
+    def _take_reply(self, answer: asyncio.Future[_Ending], reply: ReplyOrError) -> None:
         if not self._held:
             if not self._is_writing():
                 _settle(answer, reply)
@@ -139,21 +140,15 @@ class FollowerReads:
                 return connection
         return None
 
-    def _set_timer(self, due_s: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_due_s = due_s
-        self._timer = None if due_s == inf else self._loop.call_at(due_s, self._expire_due)
-
-    def _expire_due(self) -> None:
-        now_s, next_s = self._loop.time(), inf
+    def _expire_due(self, now_s: float) -> float:
+        next_s = inf
         for waiting in self._waiting.values():
             for answer, ends_s in waiting.items():
                 if ends_s <= now_s:
-                    _settle(answer, None)
+                    _settle(answer, TimeoutError())
                 else:
                     next_s = min(next_s, ends_s)
-        self._set_timer(max(next_s, now_s + EXPIRE_EVERY_S))
+        return next_s
 
     async def _watch(self, address: str) -> None:
         """Probe a follower whose queries go unanswered. If the probe fails, give them up, so they go to the leader.
@@ -180,7 +175,7 @@ class FollowerReads:
         return isinstance(reply, RpcResponse) and reply.error is None
 
 
-def _settle(answer: asyncio.Future[ReplyOrError | None], reply: ReplyOrError | None) -> None:
+def _settle(answer: asyncio.Future[_Ending], reply: _Ending) -> None:
     if not answer.done():
         answer.set_result(reply)
 
