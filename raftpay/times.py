@@ -18,6 +18,7 @@ _FORM: Final = re.compile(
     r"(?: ?(?P<utc>[Zz]|UTC)| ?(?P<offset>[+-]\d\d(?::?[0-5]\d)?)| (?P<zone>[A-Za-z]+(?:/[A-Za-z_-]+)+))?",
     re.ASCII,
 )
+_ISO_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d(?:T|\Z)", re.ASCII)
 _MONTHS: Final = "january february march april may june july august september october november december".split()  # noqa: SIM905 - one line
 # Patterns for dates that are not in ISO 8601. In forms like 31/01/2026, either the day or the month may come first.
 _DATES: Final = tuple(
@@ -97,6 +98,8 @@ def with_offset(text: str, minutes: int) -> str:
 
 def _as_iso(text: str) -> str:
     """Rewrite a date at the start of the text into ISO 8601. Raises ValueError if day and month are ambiguous."""
+    if _ISO_DATE.match(text):
+        return text
     found = next(filter(None, (form.match(text) for form in _DATES)), None)
     if found is None:
         return text

@@ -33,7 +33,15 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.rules.transactions import leg_id
-from raftpay.protocol import AccountUpdate, ClosePeriodRequest, OperateRequest, Operation, Operations, ResultNumber
+from raftpay.protocol import (
+    AccountUpdate,
+    BalanceAt,
+    ClosePeriodRequest,
+    OperateRequest,
+    Operation,
+    Operations,
+    ResultNumber,
+)
 from raftpay.protocol.replies import RECORDS_SUFFIX, REPEAT_SUFFIX, Record, ReturnedRecords
 from raftpay.wire.rpc import RpcResponse, decode_value
 
@@ -62,6 +70,10 @@ class _ActionReply(Struct, Generic[Record], array_like=True, frozen=True):
 
 _ACCOUNT_ACTION_DECODER: Final = msgpack.Decoder(_ActionReply[AccountRecord], strict=False)
 _CLOSE_PERIOD_DECODER: Final = msgpack.Decoder(_ActionReply[PeriodLock], strict=False)
+_WITH_CURRENCY: Final[tuple[str, msgpack.Decoder[Any]]] = (
+    Operations.balance_with_currency.name,
+    msgpack.Decoder(tuple[BalanceRecord, str] | BalanceRecord | None, strict=False),
+)
 _DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {
     Operations.create_accounts.name: msgpack.Decoder(_CreateReply[AccountRecord], strict=False),
     Operations.create_transfers.name: msgpack.Decoder(_CreateReply[TransferRecord], strict=False),
@@ -132,6 +144,12 @@ class RecordClient(AsyncClient):
         accounts._outcomes = partial(_outcomes_of, accounts.kind.results)
         transfers._outcomes = partial(_outcomes_of, transfers.kind.results)
         transactions._outcomes = _TransactionsWithRecords
+
+    async def balance_with_currency(self, account_id: str, time: int) -> tuple[BalanceRecord | None, str]:
+        """Return what `balance_at` does, and the account's currency. That is "" if the node did not include it."""
+        operation: Operation[Any, Any] = Operations.balance_at
+        reply = await self._ask(operation, BalanceAt(account_id, time), variant=_WITH_CURRENCY)
+        return reply if type(reply) is tuple else (reply, "")
 
     async def make_account(
         self, account: Account

@@ -21,6 +21,7 @@ from msgspec import Struct
 from raftpay.client.routing import Router
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import OPERATIONS, RetryKind, Welcome
+from raftpay.protocol.recovery import ANNOUNCED_METHODS
 from raftpay.wire.rpc import RpcError, with_reason_and_field
 
 RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
@@ -140,8 +141,10 @@ class RetryState:
         return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
 
     def method_for(self, node: Welcome) -> str:
-        """Choose `faster_method`, if any, unless the node is too old for it: old nodes send no `standing`."""
-        self.chosen_method = (node.standing and self.faster_method) or self.method
+        """Choose `faster_method`, if any, unless the node is too old for it, as its handshake shows."""
+        faster = self.faster_method
+        is_known = faster in node.methods if faster in ANNOUNCED_METHODS else node.standing
+        self.chosen_method = faster if faster and is_known else self.method
         return self.chosen_method
 
     def mark_in_doubt(self) -> None:

@@ -230,6 +230,9 @@ class Operations:
     balance_at: Operation[BalanceAt, BalanceRecord | None] = Scan(
         BalanceAt, BalanceRecord | None, Role.READER, "The balances of an account at a time, or null."
     )
+    balance_with_currency: Operation[BalanceAt, tuple[BalanceRecord, str] | None] = Scan(
+        BalanceAt, tuple[BalanceRecord, str] | None, Role.READER, "The same with the account's currency."
+    )
     query_transfers = Scan(
         TransfersRequest, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
     )

@@ -89,6 +89,10 @@ class LossInfo(Struct, frozen=True):
         return self.state in ("reconciled", "waived")
 
 
+# A client sends these methods only to a node that names them in its Welcome. It can do without them, but less quickly.
+ANNOUNCED_METHODS: Final = ("balance_with_currency",)
+
+
 class Welcome(EpochInfo, frozen=True):
     """A node's handshake reply: the fields of EpochInfo, and what a client needs to find the live ledger.
 
@@ -104,6 +108,8 @@ class Welcome(EpochInfo, frozen=True):
     members: tuple[str, ...] = ()
     # The names of the roles whose operations the caller is allowed to use.
     roles: tuple[str, ...] = ()
+    # Those of ANNOUNCED_METHODS that the node knows. Release 0.4.0 omits this field.
+    methods: tuple[str, ...] = ()
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):

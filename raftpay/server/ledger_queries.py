@@ -5,6 +5,7 @@ This module and what it imports must work without the server's libraries.
 
 from collections.abc import Callable
 from operator import attrgetter
+from types import GeneratorType
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
@@ -96,6 +97,13 @@ def _balance_at(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -
     return found or ledger.queries.balance_at(request.account_id, request.time)
 
 
+def _balance_with_currency(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
+    found = _balance_at(ledger, at, request)
+    if isinstance(found, GeneratorType):
+        found = yield from found
+    return None if found is None else (found, ledger.queries.currency_of(request.account_id))
+
+
 def _account_page(*, with_balances: bool) -> QueryFunction:
     def answer(ledger: Ledger, at: QueryContext, request: protocol.HistoryRequest) -> object:
         found = at.quick and at.quick.account_page(request.query, with_balances=with_balances)
@@ -134,6 +142,7 @@ QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any 
     Operations.account_transfers: LedgerQuery(_account_page(with_balances=False), _QUERIED, _page_rows),
     Operations.account_balances: LedgerQuery(_account_page(with_balances=True), _QUERIED, _page_rows),
     Operations.balance_at: LedgerQuery(_balance_at, NAMED_ACCOUNT, lambda _: 1),
+    Operations.balance_with_currency: LedgerQuery(_balance_with_currency, NAMED_ACCOUNT, lambda _: 1),
     Operations.query_transfers: LedgerQuery(
         lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), NO_ACCOUNT
     ),

@@ -21,6 +21,7 @@ from raftpay.protocol import (
     Welcome,
 )
 from raftpay.protocol.ledger_state import LedgerState
+from raftpay.protocol.recovery import ANNOUNCED_METHODS
 from raftpay.raft.configurations import voters
 from raftpay.raft.node import PeerStatus
 from raftpay.raft.node_health import HealthSurvey
@@ -66,6 +67,7 @@ class StatusReporter:
                 ancestors=self._ancestors(),
                 members_index=self._raft.members_index,
                 members=tuple(filter(None, map(self.client_address, sorted(self._raft.members)))),
+                methods=ANNOUNCED_METHODS,
             )
         )
 

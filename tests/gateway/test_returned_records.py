@@ -10,11 +10,12 @@ from msgspec import structs
 from raftpay import Account, Transaction, Transfer, TransferFlag
 from raftpay.client import record_client
 from raftpay.client.connection import Connection
+from raftpay.client.retries import RetryState
 from raftpay.gateway import server
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.ledger.types import LEGS_MAX
-from raftpay.protocol import Role
+from raftpay.protocol import LookupRequest, Role
 from tests.gateway.web import in_thread
 
 # Those of the period have tests of their own. A message is paid in several steps, like a file.
@@ -29,7 +30,8 @@ def trips(monkeypatch):
 
     def noted(self, method, params, on_ending, *more, **how):
         def ended(ending):
-            if method not in ("log_in", "greet", "status", "members") and not getattr(ending, "error", ending):
+            is_asked = method not in ("log_in", "greet", "status", "members") and params != LookupRequest([])
+            if is_asked and not getattr(ending, "error", ending):
                 sent.append(method)
             on_ending(ending)
 
@@ -111,6 +113,26 @@ def test_a_write_and_its_repeat_take_one_trip_and_say_what_a_lookup_says(secure,
             if records:
                 assert reply.data == web("GET", f"/v1/{records}/{reply['id']}").data
                 assert b'"decimals":6' in reply.data
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_a_past_balance_takes_one_trip_unless_the_node_is_older(secure, admin, trips, monkeypatch, is_announced):
+    if not is_announced:
+        method_for = RetryState.method_for
+        monkeypatch.setattr(RetryState, "method_for", lambda s, node: method_for(s, structs.replace(node, methods=())))
+    web, own = payer(secure, admin, is_limited=True)
+    first, _ = (web.pay(f"{own}{amount}", f"{own}a", f"{own}b", amount) for amount in (5, 7))
+    web.get(f"/v1/accounts/{own}b/balance")
+    trips.clear()
+
+    found = web.get(f"/v1/accounts/{own}b/balance?at={first['time']}")
+
+    asked = [method for method in trips if method != "units"]
+    assert asked == (["balance_with_currency"] if is_announced else ["balance_at", "lookup_accounts"])
+    assert (found["balance"], found["currency"], found["decimals"]) == ("5", "USDC", 6)
+    assert "was not open yet" in web("GET", f"/v1/accounts/{own}b/balance?at=2001-01-01")["detail"]
+    assert "there is no account" in web("GET", f"/v1/accounts/{own}c/balance")["detail"]
+    assert web("GET", "/v1/accounts/outside/balance").status == 403
 
 
 def test_a_freeze_a_close_and_the_reason_of_a_spent_id_take_one_trip(secure, admin, trips):

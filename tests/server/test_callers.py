@@ -18,6 +18,7 @@ READING = WATCHING | {
     "account_transfers",
     "account_balances",
     "balance_at",
+    "balance_with_currency",
     "query_transfers",
     "list_accounts",
     "open_holds",

@@ -154,8 +154,9 @@ async def get_balance(call: ApiCall, query: BalanceParams) -> BalanceView:
     A date in `at` means the end of that day. Without `at`, the current balances are returned.
     """
     time = as_of(*await in_zone(call, query.zone, query.at)) if query.at else TIME_MAX
-    account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
-    balances = await call.client.balance_at(call.id, time)
+    balances, currency = await call.client.balance_with_currency(call.id, time)
+    if not currency:
+        currency = require_record(await call.client.lookup_accounts([call.id]), "account", call.id).currency
     if balances is None:
         raise problem("not_found", f"the account {call.id!r} was not open yet at that time")
-    return BalanceView.of(balances, account.currency, await units_for(call.client, [account.currency]))
+    return BalanceView.of(balances, currency, await units_for(call.client, [currency]))

@@ -91,6 +91,7 @@ def test_payers_send_every_kind_of_query() -> None:
         "losses",
         *("open_holds", "balances", "period", "related_transfers", "value_transfers"),
         "units",
+        "balance_with_currency",  # Only gateways send it, and its balances are those of `balance_at`.
         "clock",  # Its answer does not follow from the log, so the history cannot check it.
         "changes",
         "packed_changes",
