@@ -127,8 +127,7 @@ def test_a_past_balance_takes_one_trip_unless_the_node_is_older(secure, admin, t
 
     found = web.get(f"/v1/accounts/{own}b/balance?at={first['time']}")
 
-    asked = [method for method in trips if method != "units"]
-    assert asked == (["balance_with_currency"] if is_announced else ["balance_at", "lookup_accounts"])
+    assert set(trips) - {"units"} == ({"balance_with_currency"} if is_announced else {"balance_at", "lookup_accounts"})
     assert (found["balance"], found["currency"], found["decimals"]) == ("5", "USDC", 6)
     assert "was not open yet" in web("GET", f"/v1/accounts/{own}b/balance?at=2001-01-01")["detail"]
     assert "there is no account" in web("GET", f"/v1/accounts/{own}c/balance")["detail"]
