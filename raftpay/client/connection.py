@@ -104,6 +104,11 @@ class Connection(asyncio.Protocol):
             self._coalesced.append(data)
         return self._last_id
 
+    @property
+    def coalesced_count(self) -> int:
+        """The number of requests that wait to be written together."""
+        return len(self._coalesced)
+
     def _write_coalesced(self) -> None:
         coalesced, self._coalesced = self._coalesced, []
         if not self._transport.is_closing():

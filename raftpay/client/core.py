@@ -125,7 +125,9 @@ class ClientSession:
     def _is_writing(self) -> bool:
         return any(map(attrgetter("has_calls"), self.batchers.values()))
 
-    async def send(self, retry_state: RetryState, params: Params, deadline_s: float, *, is_spread: bool) -> RpcResponse:
+    async def send(
+        self, retry_state: RetryState, params: Params, deadline_s: float, *, is_spread: bool, is_grouped: bool
+    ) -> RpcResponse:
         """Send one unbatched request with retries, first to a follower if `is_spread`. Raises TimeoutError."""
         # The usual query gets a slot at once and is answered by a follower. It needs no `asyncio.timeout`, whose timer
         # would take a fifth of the client's time for it.
@@ -136,7 +138,8 @@ class ClientSession:
         else:
             await slots.acquire()
         try:
-            response = await self.discovery.followers.ask(retry_state, params, ends_s) if is_spread else None
+            followers = self.discovery.followers
+            response = await followers.ask(retry_state, params, ends_s, is_grouped=is_grouped) if is_spread else None
             if response is None or response.error is not None:
                 async with asyncio.timeout_at(ends_s):
                     response = await send_with_retries(self.connections, retry_state, lambda: params, response)
@@ -204,6 +207,8 @@ class ClientCore:
 
     # The factory for a session's connection pool. InMemoryClient replaces it, so that no socket is opened.
     _make_pool: Callable[..., ConnectionPool] = ConnectionPool
+    # The names of the queries that go to a follower in groups (read_routing.py), rather than evenly to all followers.
+    _grouped_queries: frozenset[str] = frozenset()
 
     def __init__(
         self,
@@ -373,7 +378,8 @@ class ClientCore:
         if is_action and self._in_doubt.has_any(action_keys):
             retry_state.mark_in_doubt()
         try:
-            response = await session.send(retry_state, params, deadline_s, is_spread=is_spread)
+            is_grouped = operation.name in self._grouped_queries
+            response = await session.send(retry_state, params, deadline_s, is_spread=is_spread, is_grouped=is_grouped)
             answer = decode_value(decoder, response.result)
         except TimeoutError:
             raise retry_state.out_of_time(deadline_s) from None

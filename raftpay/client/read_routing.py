@@ -35,6 +35,8 @@ DEADLINE_S_MIN: Final = 2.0
 # write's own reply need not wait for dozens of callers. No reply is held back for longer than HELD_S_MAX.
 REPLIES_PER_TURN: Final = 3
 HELD_S_MAX: Final = 0.005
+# At most this many grouped queries go to a follower in one write.
+GROUP_SIZE_MAX: Final = 32
 
 # How a query to a follower ends. None means that the follower was given up, and TimeoutError that the deadline passed.
 _Ending = ReplyOrError | TimeoutError | None
@@ -71,12 +73,15 @@ class FollowerReads:
         with contextlib.suppress(ValueError):
             self.addresses.remove(address)
 
-    async def ask(self, retry_state: RetryState, params: Params, ends_s: float) -> RpcResponse | None:
+    async def ask(
+        self, retry_state: RetryState, params: Params, ends_s: float, *, is_grouped: bool
+    ) -> RpcResponse | None:
         """Send a query to the least busy follower, and return its response, or None if the leader must be asked.
 
-        Raises TimeoutError if there is no response at the loop time `ends_s`.
+        With `is_grouped`, the queries of one loop iteration go to the same follower together, so that it asks the
+        leader only once whether it is current. Raises TimeoutError if there is no response at the loop time `ends_s`.
         """
-        connection = self._choose()
+        connection = (is_grouped and self._try_join()) or self._choose()
         if connection is None:
             return None
         address = connection.address
@@ -88,7 +93,8 @@ class FollowerReads:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
             method = retry_state.method_for(connection.epoch)
-            connection.request(method, params, partial(self._take_reply, answer), coalesces=len(waiting) > 1)
+            coalesces = is_grouped or len(waiting) > 1
+            connection.request(method, params, partial(self._take_reply, answer), coalesces=coalesces)
             retry_state.sent()
             reply = await answer
         except ConnectionError:
@@ -127,6 +133,11 @@ class FollowerReads:
             count -= 1
         if held:
             self._loop.call_soon(self._pass_on_replies)
+
+    def _try_join(self) -> Connection | None:
+        """Return the connection that `_choose` returned last, if its queries are unwritten and have room for more."""
+        connection = self._connections.ready(self.addresses[-1]) if self.addresses else None
+        return connection if connection is not None and 0 < connection.coalesced_count < GROUP_SIZE_MAX else None
 
     def _choose(self) -> Connection | None:
         while self.addresses:

@@ -137,6 +137,9 @@ class RecordClient(AsyncClient):
     For a transaction, use the methods of AsyncClient, and pass the outcome to `returned_transaction`.
     """
 
+    # A gateway sends these a few at a time. Each costs a follower less than its question to the leader does.
+    _grouped_queries = frozenset({Operations.account_transfers.name, Operations.balance_at.name})
+
     def __init__(self, addresses: Sequence[str], **options: Any) -> None:
         super().__init__(addresses, **options)
         accounts, transfers, transactions = self.account_creation, self.transfer_creation, self.transaction_creation

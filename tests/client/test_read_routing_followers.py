@@ -8,15 +8,16 @@ import pytest
 from raftpay import AsyncClient, NotCommitted, Rejected, Transfer
 from raftpay.client import MemberInfo, MemberList
 from raftpay.client.core import QUERIES_IN_FLIGHT_MAX
-from raftpay.client.read_routing import REPLIES_PER_TURN
+from raftpay.client.read_routing import GROUP_SIZE_MAX, REPLIES_PER_TURN
+from raftpay.client.record_client import RecordClient
 from tests.client.clock import run_unhurried
 from tests.client.peer import hang_up_before, peers, refuse, stay_silent
 
 
 @asynccontextmanager
-async def cluster(*, sick=-1, lagging=-1):
+async def cluster(*, sick=-1, lagging=-1, kind=AsyncClient):
     """The first of three nodes leads, and the client has looked for the others."""
-    async with peers(3) as nodes, AsyncClient([node.address for node in nodes]) as client:
+    async with peers(3) as nodes, kind([node.address for node in nodes]) as client:
         members = [
             MemberInfo(f"n{n}", "peer:1", node.address, True, True, 1, sickness="its disk is slow" * (n == sick))
             for n, node in enumerate(nodes)
@@ -142,6 +143,19 @@ def test_concurrent_queries_leave_in_one_write():
             assert [data.count(b"balance_at") for data in writes[:2]] == [1, 9]
 
     asyncio.run(test())
+
+
+def test_a_gateway_sends_the_queries_of_one_iteration_to_one_follower_and_the_next_to_the_other():
+    async def test():
+        async with cluster(kind=RecordClient) as (nodes, client):
+            counts = []
+            for count in (10, 10, GROUP_SIZE_MAX + 5):
+                await asyncio.gather(*(client.balance_at("a", 1) for _ in range(count)))
+                counts.append(sorted(await shares(nodes, client, 0)))
+
+            assert counts == [[0, 0, 10], [0, 10, 10], [0, 15, 10 + GROUP_SIZE_MAX]]
+
+    run_unhurried(test())
 
 
 @pytest.mark.parametrize("is_paid", [True, False])
