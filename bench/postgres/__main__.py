@@ -68,8 +68,9 @@ def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figur
         for sign, time_s in ((-1, begin_s), (1, begin_s + seconds)):
             time.sleep(max(0, time_s - time.time()))
             figures.processor_s.update({name: sign * sum(map(processor_s, pids)) for name, pids in processes.items()})
-        (count, took_s, median_s), *_ = [sender.finish() for sender in senders]
+        (count, took_s, median_s), *others = [sender.finish() for sender in senders]
     figures.count += count
+    figures.others_count += sum(other[0] for other in others)
     figures.seconds += took_s
     figures.medians_s.append(median_s)
     wait_quiet(contestant.servers["servers"], seconds_max=3)

@@ -18,6 +18,8 @@ class Figures:
 
     count: float = 0
     seconds: float = 0
+    # The requests that other callers have made meanwhile.
+    others_count: float = 0
     medians_s: list[float] = field(default_factory=list)
     # The processor seconds during the turns, by the names in PROCESSES.
     processor_s: Counter[str] = field(default_factory=Counter)
@@ -54,6 +56,8 @@ def print_figures(key: Key, figures: Figures) -> None:
     shown = [cost if figures.processor_s[name] else "" for name, cost in zip(PROCESSES, costs, strict=True)]
     line = f"{key[0]:22}{key[1]:22}{figures.rate:10,.0f}{median:>11}{shown[0]:>32}{shown[1]:>9}{shown[2]:>9}"
     print(line.rstrip(), flush=True)
+    if figures.others_count:
+        print(f"{'  its readers':44}{figures.others_count / figures.seconds:10,.0f}", flush=True)
 
 
 def _comparisons(keys: list[Key]) -> Iterator[tuple[str, Key, Key, float | None]]:
