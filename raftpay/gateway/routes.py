@@ -131,6 +131,8 @@ class Route:
     gives: str = JSON
     # Whether the larger size limit for bulk requests applies to the body.
     is_bulk: bool = False
+    # Whether the route reads only one account, transfer or balance, and so always takes little time.
+    is_lookup: bool = False
     creates: bool = False
     is_described: bool = True
     # A write needs one of these roles. The nodes enforce that; the gateway checks too, to avoid reading the body.

@@ -17,6 +17,7 @@ from raftpay.gateway.authentication import Logins
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.limits import Limits, TokenScheduler
 from raftpay.gateway.problems import ProblemError
+from raftpay.gateway.read_pacer import ReadPacer
 from raftpay.protocol import Role
 from tests.gateway.web import in_thread
 
@@ -124,6 +125,28 @@ def test_a_token_with_much_work_waits_for_another():
 
     assert len(done) == 11
     assert done.index("modest") < 9
+
+
+def test_reads_are_paced_after_a_write_and_lookups_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatch):
+    passed, wait_turn, run = [], ReadPacer.wait_turn, TokenScheduler.run
+    monkeypatch.setattr(ReadPacer, "wait_turn", lambda self: passed.append("pacer") or wait_turn(self))
+    monkeypatch.setattr(TokenScheduler, "run", lambda *given: passed.append("scheduler") or run(*given))
+    monkeypatch.setattr("raftpay.gateway.read_pacer.PAYING_S", 3600)
+
+    def passes(method, path, body=None, *, status):
+        passed.clear()
+        assert web(method, path, body).status == status
+        return passed
+
+    with limited(secure_cluster) as (web, _):
+        web.token = admin.add_access("paced", Role.PAYER)
+        assert passes("GET", "/v1/accounts/paced", status=404) == []
+        assert passes("PUT", "/v1/accounts/paced", {"currency": "EUR"}, status=201) == ["scheduler"]
+        assert passes("PUT", "/v1/accounts/paced", {"currency": "EUR"}, status=200) == ["scheduler"]
+        assert passes("GET", "/v1/accounts/paced", status=200) == ["pacer"]
+        assert passes("GET", "/v1/accounts/unknown/transfers", status=404) == ["pacer", "scheduler"]
+        monkeypatch.setattr("raftpay.gateway.gateway.UNSCHEDULED_MAX", 0)
+        assert passes("GET", "/v1/accounts/paced", status=200) == ["pacer", "scheduler"]
 
 
 def log_in_all(requests):

@@ -204,7 +204,7 @@ async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferJ
     return await _make(call, body.transfer(key))
 
 
-@route("GET", "/v1/transfers/{id}")
+@route("GET", "/v1/transfers/{id}", is_lookup=True)
 async def get_transfer(call: ApiCall) -> TransferJson:
     """Get a transfer or a hold.
 
@@ -252,7 +252,7 @@ async def put_hold(call: ApiCall, body: NewHold) -> TransferJson:
     return await _make(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
-@route("GET", "/v1/holds/{id}")
+@route("GET", "/v1/holds/{id}", is_lookup=True)
 async def get_hold(call: ApiCall) -> TransferJson:
     """Get a hold with its `pending_status`, `captured` and `remaining`."""
     record = require_record(await call.client.lookup_transfers([call.id]), "hold", call.id)
