@@ -1,8 +1,11 @@
 """A new cluster on this machine, with the accounts between which the loads of raftpay.lab.bench pay."""
 
+import os
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Final
 
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
@@ -10,6 +13,10 @@ from raftpay.lab.drills.load import LoadTarget, run_load
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
 
 ACCOUNTS = 10_000
+# Nodes that together use less of a core have finished sealing and taking snapshots.
+QUIET_SHARE: Final = 0.15
+QUIET_EVERY_S: Final = 0.1
+QUIET_S_MAX: Final = 10.0
 
 
 def place_of(cluster: LocalCluster) -> LoadTarget:
@@ -21,6 +28,22 @@ def processor_s(cluster: LocalCluster, name: str) -> float:
     usage = cluster.wait_answer(name).usage
     assert usage is not None
     return usage.processor_s
+
+
+def nodes_s(cluster: LocalCluster) -> float:
+    """Return the processor time of all nodes. Asking them for it would add to it, above all with TLS."""
+    stats = (Path(f"/proc/{cluster.pid(name)}/stat").read_text().rpartition(")")[2].split() for name in cluster.names)
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+
+def wait_quiet(cluster: LocalCluster) -> float:
+    """Wait until the nodes are idle, and return the processor time of all of them by then."""
+    used_s, ends_s = nodes_s(cluster), time.monotonic() + QUIET_S_MAX
+    while True:
+        time.sleep(QUIET_EVERY_S)
+        before_s, used_s = used_s, nodes_s(cluster)
+        if used_s - before_s < QUIET_SHARE * QUIET_EVERY_S or time.monotonic() > ends_s:
+            return used_s
 
 
 @contextmanager

@@ -1,6 +1,8 @@
 """Sends each operation's most expensive request again and again, with every node capped at 1 GB, beside a bystander.
 
 The bystander has a token of its own, and starts 100 single payments a second whether or not earlier ones have ended.
+Each case begins when the nodes are idle. Bulk is measured three times, and its median counts. A request that the cap
+makes `overloaded` shows its true cost with a higher --cap-mb.
 Exits with 1 if a node has ended, an election has happened, or one of those payments has failed.
 """
 
@@ -14,15 +16,17 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import suppress
 from multiprocessing import get_context
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from bench.cluster import wait_quiet
 from bench.costly_requests import BULK, CASES, Case, costly_cluster, sender, take_peak_mb
 from raftpay import AsyncClient, Client, Transfer, new_id
 from raftpay.errors import ClientError
 from raftpay.protocol import Role
 
-_CAP_BYTES: Final = 1 << 30
+_BULK_TURNS: Final = 3
 _PAYMENTS_S: Final = 100
 
 
@@ -64,6 +68,7 @@ def main() -> int:
     parser.add_argument("only", nargs="*", default=[""], help="only the cases with one of these in their names")
     parser.add_argument("--seconds", type=float, default=3.0, help="for each case")
     parser.add_argument("--connections", type=int, default=2, help="that send it at once")
+    parser.add_argument("--cap-mb", type=int, default=1024, help="the memory of each node")
     arguments = parser.parse_args()
     with (
         TemporaryDirectory() as folder,
@@ -74,15 +79,17 @@ def main() -> int:
         certificate, pids = cluster.config.certificate, [*filter(None, map(cluster.pid, cluster.names))]
         assert certificate is not None
         for pid in pids:
-            resource.prlimit(pid, resource.RLIMIT_DATA, (_CAP_BYTES, _CAP_BYTES))
+            resource.prlimit(pid, resource.RLIMIT_DATA, (arguments.cap_mb << 20,) * 2)
             take_peak_mb(pid)
         with Client(cluster.addresses, certificate=certificate) as admin:
             bystander = cluster.addresses, certificate, admin.add_access("bystander", Role.PAYER)
         (stop := Path(folder) / "stop").touch()
         apart.submit(_stand_by, *bystander, stop).result()
         print("| request | p99, ms | to bulk | failed | elections | peak, MB | outcomes |\n" + "| --- " * 7 + "|")
-        bulk_s, is_good = 0.0, True
-        for case in [BULK, *(case for case in CASES if any(part in case.name for part in arguments.only))]:
+        bulks_s, is_good = list[float](), True
+        chosen = [case for case in CASES if any(part in case.name for part in arguments.only)]
+        for case in [BULK] * _BULK_TURNS + chosen:
+            wait_quiet(cluster)
             term = cluster.wait_answer(leader := cluster.wait_leader()).term
             paying = apart.submit(_stand_by, *bystander, stop)
             sending = case, cluster.address(leader), certificate, shop, time.monotonic() + arguments.seconds
@@ -96,10 +103,11 @@ def main() -> int:
                 sys.exit(f"{case.name}: {cluster.describe_death(dead[0])}")
             outcomes = sum((one.result() for one in senders), Counter[str]())
             p99_s, failed = took[len(took) * 99 // 100], took.count(float("inf"))
-            bulk_s, elections = bulk_s or p99_s, cluster.wait_answer(cluster.wait_leader()).term - term
+            bulks_s += [p99_s] if case is BULK else []
+            elections = cluster.wait_answer(cluster.wait_leader()).term - term
             is_good &= not failed and not elections
             told = ", ".join(f"{count} {code}" for code, count in outcomes.items())
-            figures = f"{p99_s * 1000:.0f} | {p99_s / bulk_s:.1f} | {failed} | {elections}"
+            figures = f"{p99_s * 1000:.0f} | {p99_s / median(bulks_s):.1f} | {failed} | {elections}"
             print(f"| {case.name} | {figures} | {max(map(take_peak_mb, pids))} | {told} |", flush=True)
     return 0 if is_good else 1
 

@@ -16,7 +16,6 @@ import argparse
 import asyncio
 import gc
 import itertools
-import os
 import random
 import sys
 import tempfile
@@ -31,7 +30,7 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from bench.cluster import ACCOUNTS, loaded_cluster
+from bench.cluster import ACCOUNTS, loaded_cluster, nodes_s, wait_quiet
 from raftpay import AsyncClient, Client, Condition, Transaction, Transfer, TransferFlag
 from raftpay.lab.bench import shapes
 from raftpay.lab.bench.accounts import PREFIX
@@ -43,10 +42,6 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.protocol import Role
 
 DEADLINE_S: Final = 120.0
-# Nodes that together use less of a core have finished sealing and taking snapshots.
-QUIET_SHARE: Final = 0.15
-QUIET_EVERY_S: Final = 0.1
-QUIET_S_MAX: Final = 10.0
 PARTS: Final = ("batches", "features", "stays", "tasks", "holds", "deployed")
 # Calls in a turn: each takes a second or two.
 BATCH_CALLS: Final = 40
@@ -82,22 +77,6 @@ def as_transactions(call: list[Transfer], legs: int, *, has_conditions: bool) ->
         )
         for first in range(0, len(call), legs)
     ]
-
-
-def nodes_s(cluster: LocalCluster) -> float:
-    """Return the processor time of all nodes. Asking them for it would add to it, above all with TLS."""
-    stats = (Path(f"/proc/{cluster.pid(name)}/stat").read_text().rpartition(")")[2].split() for name in cluster.names)
-    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
-
-
-def wait_quiet(cluster: LocalCluster) -> float:
-    """Returns the processor time of all nodes by then."""
-    used_s, ends_s = nodes_s(cluster), time.monotonic() + QUIET_S_MAX
-    while True:
-        time.sleep(QUIET_EVERY_S)
-        before_s, used_s = used_s, nodes_s(cluster)
-        if used_s - before_s < QUIET_SHARE * QUIET_EVERY_S or time.monotonic() > ends_s:
-            return used_s
 
 
 async def send(
