@@ -65,6 +65,11 @@ def utf8_of(texts: Sequence[str]) -> bytes:
     return b"".join(["".join(piece).encode() for piece in pieces_of(texts)])
 
 
+def utf8_view_of(texts: Sequence[str]) -> memoryview:
+    """Return what `utf8_of` does, without a copy if possible. The column must not change while the result exists."""
+    return texts.utf8_view() if native.IS_COMPILED and isinstance(texts, native.Texts) else memoryview(utf8_of(texts))
+
+
 def ends_of(texts: Sequence[str]) -> NDArray[np.int64]:
     """Return the byte offset at which each string ends in the result of `utf8_of`."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
@@ -182,7 +187,7 @@ class SegmentDigest:
         for rows in parts:
             self._hash.update(lengths_of(part_of(texts, rows)).data)
         for rows in parts:
-            self._hash.update(utf8_of(part_of(texts, rows)))
+            self._hash.update(utf8_view_of(part_of(texts, rows)))
 
     def digest(self) -> bytes:
         return self._hash.digest()

@@ -2,16 +2,28 @@
 
 Most commands only create transfers and transactions. If the compiled extension is available, such a command stays
 encoded inside a `TransferCommand`. Only the transfers that the compiled rules cannot handle become Python objects.
+Valid accounts stay encoded too, as `EncodedAccounts`.
 """
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Sequence
+from functools import cached_property, reduce
+from operator import or_
+from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 import msgspec
 from msgspec.structs import astuple
 
 from raftpay import native
-from raftpay.ledger.types import Account, Command, CreateTransactions, CreateTransfers, Transaction, Transfer
+from raftpay.ledger.types import (
+    Account,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Request,
+    Transaction,
+    Transfer,
+)
 
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
@@ -25,13 +37,75 @@ HAS_METADATA: Final = 1 << 24
 HAS_VALUE_DATE: Final = 1 << 25
 
 
-def read_command(payload: bytes) -> "Command | TransferCommand":
-    """Decode the command in a log entry. Raises ValueError or RecursionError if the entry is malformed."""
-    return (_try_read(payload) if native.IS_COMPILED else None) or _decoder.decode(memoryview(payload)[1:])
+class _AccountId(msgspec.Struct, array_like=True, gc=False):
+    id: str
 
 
-def _try_read(payload: bytes) -> "TransferCommand | None":
-    return native.applying.TransferCommand.read(payload, _decode_transfers, _decode_transaction)
+class _RawAccounts(CreateAccounts, frozen=True, array_like=True, tag=CreateAccounts.__struct_config__.tag):
+    events: msgspec.Raw  # type: ignore[assignment]  # replaced before anybody sees it
+
+
+_RawRequest: Any = reduce(or_, (_RawAccounts if kind is CreateAccounts else kind for kind in get_args(Request)))
+
+
+class _RawCommand(Command, frozen=True, array_like=True):
+    """A command whose accounts are not decoded."""
+
+    requests: list[_RawRequest]
+
+
+_raw_decoder: Final = msgspec.msgpack.Decoder(_RawCommand)
+_decode_accounts: Final = msgspec.msgpack.Decoder(list[Account]).decode
+_decode_account_ids: Final = msgspec.msgpack.Decoder(list[_AccountId]).decode
+
+
+class EncodedAccounts(Sequence[Account]):
+    """The accounts of a request in the log, which `scan_accounts` has passed. They are decoded when one is first used.
+
+    `flags` has the flags of all of them.
+    """
+
+    def __init__(self, encoded: bytes, count: int, flags: int) -> None:
+        self.encoded, self._count, self.flags = encoded, count, flags
+
+    @cached_property
+    def _decoded(self) -> list[Account]:
+        return _decode_accounts(self.encoded)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, key: Any) -> Any:  # The types are Any because the key is an index or a slice.
+        return self._decoded[key]
+
+    def __iter__(self) -> Iterator[Account]:
+        return iter(self._decoded)
+
+    def ids(self) -> list[str]:
+        return [account.id for account in _decode_account_ids(self.encoded)]
+
+
+def read_command(payload: bytes, *, is_outline: bool = False) -> "Command | TransferCommand":
+    """Decode the command in a log entry. Raises ValueError or RecursionError if the entry is malformed.
+
+    With `is_outline` the result may lack the metadata, so it tells which rows the command needs but cannot be applied.
+    """
+    if not native.IS_COMPILED:
+        return _decoder.decode(memoryview(payload)[1:])
+    if compiled := _try_read(payload, is_outline=is_outline):
+        return compiled
+    raw = _raw_decoder.decode(memoryview(payload)[1:])
+    return Command(raw.time, [_with_accounts(one) if isinstance(one, _RawAccounts) else one for one in raw.requests])
+
+
+def _with_accounts(request: _RawAccounts) -> CreateAccounts:
+    count, flags = scan_accounts(encoded := bytes(request.events))
+    events = EncodedAccounts(encoded, count, flags) if count else _decode_accounts(encoded)
+    return CreateAccounts(cast("list[Account]", events), request.by)
+
+
+def _try_read(payload: bytes, *, is_outline: bool = False) -> "TransferCommand | None":
+    return native.applying.TransferCommand.read(payload, _decode_transfers, _decode_transaction, is_outline)
 
 
 def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "TransferCommand | None":
@@ -49,8 +123,8 @@ def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "Tr
 
 
 def try_read_request(encoded: bytes | msgspec.Raw) -> "TransferCommand | None":
-    """Parse one encoded request in compiled code, as a command of its own. Return None if only Python can."""
-    return _try_read(b"\0\x92\0\x91" + encoded)
+    """Parse one encoded request in compiled code, as the outline of a command. Return None if only Python can."""
+    return _try_read(b"\0\x92\0\x91" + encoded, is_outline=True)
 
 
 def encode_events(events: Sequence[Account | Transfer]) -> bytes:
@@ -89,6 +163,11 @@ def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
     array. The count is always 0 without compiled code.
     """
     return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
+
+
+def scan_accounts(accounts: bytes | memoryview) -> tuple[int, int]:
+    """Scan encoded accounts as `scan_transfers` scans transfers. Return their count, and their flags ORed together."""
+    return native.applying.scan_accounts(accounts) if native.IS_COMPILED else (0, 0)
 
 
 def scan_transactions(transactions: bytes | memoryview) -> tuple[int, int]:

@@ -123,15 +123,28 @@ cdef int _copy_column(char *to, bytearray data, Py_ssize_t size) except -1:
     return 0
 
 
+cdef inline Py_ssize_t _length_of(Span text) noexcept nogil:
+    """Return the number of characters. In UTF-8, all bytes of a character except the first have the form 0b10xxxxxx."""
+    cdef uint64 word, ones = 0x0101010101010101ULL
+    cdef Py_ssize_t at = 0, length = text.size
+    while at + 8 <= text.size:
+        memcpy(&word, text.at + at, 8)
+        # Each byte of that form becomes 1, and the product adds them up in its top byte.
+        length -= ((word >> 7) & ~(word >> 6) & ones) * ones >> 56
+        at += 8
+    while at < text.size:
+        length -= text.at[at] & 0xC0 == 0x80
+        at += 1
+    return length
+
+
 cdef void _count_characters(const char *data, const int64 *ends, int *lengths, Py_ssize_t count) noexcept nogil:
-    cdef Py_ssize_t place, byte
-    cdef int length
+    cdef Py_ssize_t place
+    cdef Span text = Span(data, 0)
     for place in range(count):
-        length = 0
-        for byte in range(ends[place - 1] if place else 0, ends[place]):
-            # In UTF-8, all bytes of a character except the first have the form 0b10xxxxxx.
-            length += data[byte] & 0xC0 != 0x80
-        lengths[place] = length
+        text.at += text.size
+        text.size = data + ends[place] - text.at
+        lengths[place] = <int>_length_of(text)
 
 
 cdef int _reserve(array column, Py_ssize_t more) except -1:
@@ -338,6 +351,10 @@ cdef class Texts:
         _copy_column(PyBytes_AS_STRING(whole), self._data, self._size)
         return whole
 
+    def utf8_view(self):
+        """Return what `utf8` does, without a copy. The column must not change while the result exists."""
+        return memoryview(self._data)[: self._size]
+
     def ends(self):
         """Return the offset at which each text ends in the result of `utf8`."""
         return self._ends[:]
@@ -429,7 +446,7 @@ cdef class Texts:
 
     def packed(self):
         """Encode the texts for hashing, in the same bytes as `packed_texts` in ledger/snapshot/digest.py."""
-        return b"".join((array("i", [len(self)]), self.lengths(), memoryview(self._data)[: self._size]))
+        return b"".join((array("i", [len(self)]), self.lengths(), self.utf8_view()))
 
     def as_msgpack(self, Py_ssize_t first, Py_ssize_t last):
         """Encode the texts [first, last) as a msgpack array, in the same bytes as msgspec."""

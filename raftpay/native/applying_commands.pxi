@@ -178,8 +178,9 @@ cdef class TransferCommand:
     For each request, `sizes` has its number of events, `are_transactions` its kind, and `_callers` its sender.
     `_events` holds all transfers and legs.
 
-    `_payload` is the log entry, followed by the texts generated from it: leg ids, metadata and the references of notes.
-    While the entry is being parsed, those texts are in the first `_made_size` bytes of `_made`.
+    `_payload` is the log entry. The first `_made_size` bytes of `_made` are the texts generated from it: leg ids,
+    metadata and the references of notes. Their places are counted from the end of the entry on.
+    With `_is_outline`, metadata is left out, so the command tells what it names but cannot be applied.
 
     `_id_bytes`, `_reference_bytes` and `_target_bytes` are the total sizes of those fields, and `_successors` is how
     many extra rows the events may add. They are used to reserve memory.
@@ -189,7 +190,10 @@ cdef class TransferCommand:
     cdef readonly list sizes, are_transactions
     cdef list _callers
     cdef Text _last_caller
+    cdef bint _is_outline
     cdef bytes _payload
+    cdef const uint8_t *_payload_start
+    cdef Py_ssize_t _payload_size
     cdef object _decode, _decode_transaction
     cdef bytearray _memory, _transaction_memory, _made
     cdef Event *_events
@@ -201,14 +205,16 @@ cdef class TransferCommand:
         return self._size
 
     @classmethod
-    def read(cls, bytes payload not None, decode, decode_transaction):
+    def read(cls, bytes payload not None, decode, decode_transaction, bint is_outline):
         """Parse a log entry. Return None if it is corrupt or holds any other kind of request.
 
         `decode` and `decode_transaction` turn msgpack into Python objects, for the events that Python must handle.
         """
         cdef TransferCommand command = TransferCommand.__new__(TransferCommand)
-        command._payload, command._decode, command._decode_transaction = payload, decode, decode_transaction
+        command._set_payload(payload)
+        command._decode, command._decode_transaction = decode, decode_transaction
         command.sizes, command.are_transactions, command._callers, command._memory = [], [], [], bytearray()
+        command._is_outline = is_outline
         try:
             return command if command._read() else None
         except ValueError:
@@ -243,9 +249,6 @@ cdef class TransferCommand:
             self._read_caller(&log, fields > 2)
         if not self._size or log.at != log.end or log.is_unsupported:
             return False
-        if self._made_size:
-            self._payload += memoryview(self._made)[: self._made_size]
-            self._made = None
         self._examine()
         return True
 
@@ -320,7 +323,9 @@ cdef class TransferCommand:
         cdef Event *leg
         cdef Py_ssize_t place
         cdef Text shared = txn.metadata
-        if txn.is_usual and shared.size:
+        if self._is_outline:
+            txn.metadata = Text(0, 0)
+        elif txn.is_usual and shared.size:
             txn.metadata = self._made_metadata(log, shared, Text(0, 0))
             txn.is_usual = txn.metadata.size != 0
         for place in range(txn.first, txn.end):
@@ -365,13 +370,15 @@ cdef class TransferCommand:
         return self._keep(log, _put_metadata(self._room(3 * (shared.size + own.size)), log.payload, shared, own))
 
     cdef int _store_metadata(self, Log *log, Event *event, Text shared) except -1:
-        if event.is_usual:
+        if self._is_outline:
+            event.metadata = Text(0, 0)
+        elif event.is_usual:
             event.metadata = self._made_metadata(log, shared, event.metadata)
             event.is_usual = event.metadata.size != 0
         return 0
 
     cdef int _examine(self) except -1:
-        """Hash the ids of all events and validate their form. All generated texts must be in the payload by now."""
+        """Hash the ids of all events and validate their form."""
         cdef Event *event
         cdef Py_ssize_t place
         for place in range(self._count):
@@ -414,12 +421,18 @@ cdef class TransferCommand:
             leg.amount, leg.flags = NO_AMOUNT, targets[index].flags | (LINKED if index + 1 < count else 0)
             leg.debit = leg.credit = leg.likely_debit = leg.likely_credit = UNNAMED
             leg.is_clean = leg.is_usual = leg.id.size <= ID_LENGTH_MAX
-        made._payload = PyByteArray_AS_STRING(made._made)[: made._made_size]
+        made._set_payload(PyByteArray_AS_STRING(made._made)[: made._made_size])
         made._examine()
         return made
 
     cdef inline Span span(self, Text text) noexcept:
-        return _span(<const uint8_t *>PyBytes_AS_STRING(self._payload), text)
+        if text.start + <Py_ssize_t>text.size > self._payload_size:
+            return Span(PyByteArray_AS_STRING(self._made) + (text.start - self._payload_size), text.size)
+        return _span(self._payload_start, text)
+
+    cdef int _set_payload(self, bytes payload) except -1:
+        self._payload, self._payload_start, self._payload_size = payload, payload, len(payload)
+        return 0
 
     cdef str text(self, Text text):
         return self.span(text).at[: text.size].decode()

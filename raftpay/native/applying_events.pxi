@@ -105,34 +105,56 @@ cdef inline bint _is_id_or_empty(Log *log, Text text) noexcept:
     return text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
 
 
+# The states of a check of UTF-8, which say how many bytes the current character lacks, or which byte began it. Each is
+# the position of six bits in an entry of _NEXT_STATES, and those bits are the state that follows it after that byte.
+cdef enum:
+    UTF8_INVALID = 0
+    UTF8_COMPLETE = 6
+    UTF8_LACKS_ONE = 12
+    UTF8_LACKS_TWO = 18
+    UTF8_LACKS_THREE = 24
+    UTF8_AFTER_E0 = 30
+    UTF8_AFTER_ED = 36
+    UTF8_AFTER_F0 = 42
+    UTF8_AFTER_F4 = 48
+
+cdef uint64 _NEXT_STATES[256]
+
+
+cdef void _allow(int state, int first, int last, uint64 following) noexcept:
+    cdef int byte
+    for byte in range(first, last + 1):
+        _NEXT_STATES[byte] |= following << state
+
+
+# These are the well-formed sequences of RFC 3629, without overlong forms, surrogates, and numbers above U+10FFFF.
+_allow(UTF8_COMPLETE, 0x00, 0x7F, UTF8_COMPLETE)
+_allow(UTF8_COMPLETE, 0xC2, 0xDF, UTF8_LACKS_ONE)
+_allow(UTF8_COMPLETE, 0xE0, 0xE0, UTF8_AFTER_E0)
+_allow(UTF8_COMPLETE, 0xE1, 0xEC, UTF8_LACKS_TWO)
+_allow(UTF8_COMPLETE, 0xED, 0xED, UTF8_AFTER_ED)
+_allow(UTF8_COMPLETE, 0xEE, 0xEF, UTF8_LACKS_TWO)
+_allow(UTF8_COMPLETE, 0xF0, 0xF0, UTF8_AFTER_F0)
+_allow(UTF8_COMPLETE, 0xF1, 0xF3, UTF8_LACKS_THREE)
+_allow(UTF8_COMPLETE, 0xF4, 0xF4, UTF8_AFTER_F4)
+_allow(UTF8_LACKS_ONE, 0x80, 0xBF, UTF8_COMPLETE)
+_allow(UTF8_LACKS_TWO, 0x80, 0xBF, UTF8_LACKS_ONE)
+_allow(UTF8_LACKS_THREE, 0x80, 0xBF, UTF8_LACKS_TWO)
+_allow(UTF8_AFTER_E0, 0xA0, 0xBF, UTF8_LACKS_ONE)
+_allow(UTF8_AFTER_ED, 0x80, 0x9F, UTF8_LACKS_ONE)
+_allow(UTF8_AFTER_F0, 0x90, 0xBF, UTF8_LACKS_TWO)
+_allow(UTF8_AFTER_F4, 0x80, 0x8F, UTF8_LACKS_TWO)
+
+
 cdef bint _is_text(Span text, Py_ssize_t length_max) noexcept:
     """Return whether the text is valid UTF-8 with at most `length_max` characters."""
     if _is_ascii(text):
         return text.size <= length_max
-    cdef const uint8_t *at = <const uint8_t *>text.at
-    cdef const uint8_t *end = at + text.size
-    cdef Py_ssize_t length = 0
-    cdef int size
-    while at < end:
-        size = 1 if at[0] < 0x80 else _character_size(at, end - at)
-        if not size:
-            return False
-        at, length = at + size, length + 1
-    return length <= length_max
-
-
-cdef inline int _character_size(const uint8_t *at, Py_ssize_t left) noexcept:
-    """Return the size of the character that begins with a byte from 0x80 on, or 0 if it is not valid UTF-8."""
-    if left < 2 or at[1] & 0xC0 != 0x80 or not 0xC2 <= at[0] <= 0xF4:
-        return 0
-    if at[0] < 0xE0:
-        return 2
-    # The second byte rules out overlong forms, surrogates, and numbers above U+10FFFF.
-    if at[1] < (0xA0 if at[0] == 0xE0 else 0x90 if at[0] == 0xF0 else 0x80):
-        return 0
-    if at[1] > (0x9F if at[0] == 0xED else 0x8F if at[0] == 0xF4 else 0xBF) or left < 3 or at[2] & 0xC0 != 0x80:
-        return 0
-    return 3 if at[0] < 0xF0 else 4 if left > 3 and at[3] & 0xC0 == 0x80 else 0
+    cdef uint64 state = UTF8_COMPLETE
+    cdef Py_ssize_t place
+    for place in range(text.size):
+        state = _NEXT_STATES[<uint8_t>text.at[place]] >> (state & 63)
+    return state & 63 == UTF8_COMPLETE and (text.size <= length_max or _length_of(text) <= length_max)
 
 
 cdef inline uint32_t _read_map(Log *log) noexcept:

@@ -6,6 +6,8 @@ cdef struct Pair:
 
 cdef inline int _compare(Span one, Span other) noexcept:
     """Compare two texts bytewise, which for UTF-8 gives the same order as comparing their characters."""
+    if one.size and other.size and one.at[0] != other.at[0]:
+        return <uint8_t>one.at[0] - <uint8_t>other.at[0]
     return memcmp(one.at, other.at, min(one.size, other.size)) or (one.size > other.size) - (one.size < other.size)
 
 
@@ -21,7 +23,8 @@ cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Text metadat
         while place and _compare(pairs[place - 1].key, pair.key) >= 0:
             place -= 1
         if place == count or not _is_same(pairs[place].key, pair.key):
-            memmove(pairs + place + 1, pairs + place, (count - place) * sizeof(Pair))
+            if place < count:
+                memmove(pairs + place + 1, pairs + place, (count - place) * sizeof(Pair))
             count += 1
         pairs[place] = pair
     return count

@@ -16,15 +16,17 @@ cdef struct Opening:
 
 
 cdef inline void _read_opening(Log *log, Opening *event) noexcept:
-    _expect(log, _read_array(log) == 8)
+    """Parse one account. Its fields are in the order of ledger/types.py, and the last ones may be missing."""
+    cdef uint32_t fields = _read_array(log)
+    _expect(log, 2 <= fields <= 8)
     event.id = _read_text(log)
     event.currency = _read_text(log)
-    event.code = _read_number(log)
-    event.flags = _read_number(log)
-    event.reference = _read_text(log)
-    event.overdraft_limit = _read_number(log)
-    event.timestamp = _read_number(log)
-    event.metadata = _read_metadata(log)
+    event.code = _read_number(log) if fields > 2 else 0
+    event.flags = _read_number(log) if fields > 3 else 0
+    event.reference = _read_text(log) if fields > 4 else Text(0, 0)
+    event.overdraft_limit = _read_number(log) if fields > 5 else 0
+    event.timestamp = _read_number(log) if fields > 6 else 0
+    event.metadata = _read_metadata(log) if fields > 7 else Text(0, 0)
 
 
 cdef inline bint _is_currency(Span text) noexcept:
@@ -53,11 +55,34 @@ cdef inline bint _is_valid_opening(Log *log, Opening *event) except -1:
     )
 
 
+def scan_accounts(events):
+    """Return the count and the flags of encoded accounts, for `scan_accounts` in ledger/command_codec.py."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
+    try:
+        return _scan_openings(Log(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
+    finally:
+        PyBuffer_Release(&view)
+
+
+cdef tuple _scan_openings(Log log):
+    cdef Opening event
+    cdef uint32_t start, count = _read_array(&log)
+    cdef int64 flags = 0
+    for _ in range(count):
+        start = log.at
+        _read_opening(&log, &event)
+        if not _is_valid_opening(&log, &event) or event.timestamp < 0 or log.at - start > METADATA_BYTES_MAX:
+            return 0, 0
+        flags |= event.flags | (HAS_METADATA if event.metadata.size else 0)
+    return count if log.at == log.end else 0, flags
+
+
 @cython.final
 cdef class AccountBatch:
     """Adds the accounts of one request to the table `accounts`, like Accounts.add.
 
-    `events` is msgspec's encoding of the request's accounts, and `time` is that of the first one. `_log` stands before
+    `events` is a msgpack array of the request's accounts, and `time` is that of the first one. `_log` stands before
     the event with the index `_next`. `_currency` is the number of the last currency, or -1.
     """
 

@@ -109,6 +109,7 @@ cdef class Engine(TransferRules):
         """Try all events of the command. Return a result number for each, and a receipt for each transaction."""
         cdef Py_ssize_t first = 0, done = 0, number, place, size
         cdef Transaction *txn = command._transactions
+        assert not command._is_outline
         cdef list results = [CREATED] * command._size, receipts = []
         self._receipts = receipts
         self._command, self._version, self._results, self._next_prefetch = command, version, results, 0

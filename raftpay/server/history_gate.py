@@ -38,7 +38,8 @@ _DONE: Final = object()
 
 def command_of(call: Call, request: CheckedRequest) -> "Command | TransferCommand":
     """Return a command with only this request and an arbitrary time, to find out which rows it needs."""
-    return read_command(build_command(1, [replace(with_caller(request, call.caller.recorded_name), encoded_at=None)]))
+    signed = replace(with_caller(request, call.caller.recorded_name), encoded_at=None)
+    return read_command(build_command(1, [signed]), is_outline=True)
 
 
 @dataclass(slots=True, eq=False)

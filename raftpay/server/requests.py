@@ -19,7 +19,14 @@ from msgspec import Raw, Struct, defstruct, msgpack
 
 from raftpay.config import KIB
 from raftpay.errors import ProtocolError, TooLargeError
-from raftpay.ledger.command_codec import HAS_METADATA, HAS_VALUE_DATE, encode_events, scan_transactions, scan_transfers
+from raftpay.ledger.command_codec import (
+    HAS_METADATA,
+    HAS_VALUE_DATE,
+    encode_events,
+    scan_accounts,
+    scan_transactions,
+    scan_transfers,
+)
 from raftpay.ledger.fields import is_valid_metadata
 from raftpay.ledger.ledger import version_of
 from raftpay.ledger.row import CARD_FLAGS, CONTINUING, FORCED, PENDING, TARGETED
@@ -250,6 +257,10 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
     """Decode and validate a msgpack array of accounts. Raises ProtocolError naming the event and the field."""
+    count, flags = scan_accounts(events)
+    if count:
+        flags = flags & HAS_METADATA | _IMPORTED * bool(flags & _IMPORTED_ACCOUNT)
+        return _checked(b"\x92\x01" + events, count, flags=flags)
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)

@@ -26,10 +26,12 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.ledger.command_codec import (
+    HAS_METADATA,
     encode_events,
     encode_transactions,
     pack_transfers,
     read_command,
+    scan_accounts,
     scan_transactions,
     scan_transfers,
 )
@@ -171,6 +173,51 @@ def test_a_request_that_is_scanned_can_be_decoded_and_has_those_flags() -> None:
             assert scanned == (2, first.flags | last.flags, last.flags)
             assert max(map(len, msgspec.msgpack.decode(events))) <= len(Transfer.__struct_fields__)
     assert [scan_transfers((whole + b"\0")[:size])[0] for size in range(len(whole) + 2)] == [0] * len(whole) + [2, 0]
+
+
+def test_accounts_that_are_scanned_can_be_decoded_and_open_as_decoded_ones_do() -> None:
+    limited = ("a", "EUR", 300, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, "家", 9, 0, {"é": '"', "k": "v", "l": ""})
+    whole = msgspec.msgpack.encode([limited, ("b", "EUR"), ("c", "USD", 1, AccountFlag.LINKED), ("d", "USD")])
+    assert scan_accounts(whole) == (4, HAS_METADATA | AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.LINKED)
+    assert [scan_accounts((whole + b"\0")[:size])[0] for size in range(len(whole) + 2)] == [0] * len(whole) + [4, 0]
+    changes = (0, 1, 8, 0x22, 0x61, 0x6B, 0x80, 0x91, 0x99, 0xA0, 0xA2, 0xC0, 0xCF, 0xFF)
+
+    for events in (whole[:at] + bytes([byte]) + whole[at + 1 :] for at in range(len(whole)) for byte in changes):
+        if scan_accounts(events)[0]:
+            decoded, from_log, python = msgspec.msgpack.decode(events, type=list[Account]), Ledger(), Ledger()
+            python.apply(Command(1, []))
+
+            (answer,) = from_log.apply(read_command(b"\x06\x92\x05\x91\x92\x01" + events))
+
+            assert answer.results == create_batch(python._accounts, decoded, 5)
+            assert from_log.lookup_accounts([one.id for one in decoded]) == python.lookup_accounts(
+                [one.id for one in decoded]
+            )
+
+
+def test_new_accounts_are_opened_from_the_log_without_being_decoded() -> None:
+    ledger, accounts = Ledger(), [Account(name, "EUR", metadata={"name": name}) for name in "ab"]
+    command = read_command(logged(Command(1, [CreateAccounts(accounts)])))
+
+    ledger.apply(command)
+
+    assert [record.metadata for record in ledger.lookup_accounts(["a", "b"])] == [{"name": "a"}, {"name": "b"}]
+    assert "_decoded" not in vars(command.requests[0].events)
+    assert command.requests[0].events.ids() == ["a", "b"]
+    assert list(command.requests[0].events) == accounts
+
+
+def test_a_text_is_scanned_only_if_it_is_utf_8_and_short_enough() -> None:
+    edges = (0x41, 0x7F, 0x80, 0x8F, 0x90, 0x9F, 0xA0, 0xBF, 0xC0, 0xC2)
+    texts = [bytes((first, *rest)) for first in range(256) for size in range(3) for rest in product(edges, repeat=size)]
+    texts += [bytes((first, *rest)) for first in range(0xEF, 0xF6) for rest in product(edges, repeat=3)]
+    texts += [(letter * count + end).encode() for letter in "aé家😀" for count in range(132, 142) for end in ("", "é")]
+
+    for text in texts:
+        account = b"\x91\x95\xa1a\xa1E\0\0\xda" + len(text).to_bytes(2) + text
+        is_valid = (decoded := text.decode(errors="ignore")).encode() == text and len(decoded) <= 140
+
+        assert scan_accounts(account)[0] == is_valid, text
 
 
 def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_alike() -> None:

@@ -20,7 +20,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftpay import native, zstd
-from raftpay.history.columns import Ints, Numbers, TableColumns, TableSchema, ends_of, extremes_of, part_of, utf8_of
+from raftpay.history.columns import (
+    Ints,
+    Numbers,
+    TableColumns,
+    TableSchema,
+    ends_of,
+    extremes_of,
+    part_of,
+    utf8_view_of,
+)
 from raftpay.history.parquet.thrift import (
     FALSE,
     Fields,
@@ -118,7 +127,7 @@ class _TextColumn:
             return _page_of_one_text(least, rows.stop - rows.start)
         part = part_of(self._texts, rows)
         lengths = np.diff(ends_of(part), prepend=0).astype("<i4")
-        return _page_of_texts(lengths, memoryview(utf8_of(part)), (least, greatest))
+        return _page_of_texts(lengths, utf8_view_of(part), (least, greatest))
 
 
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:

@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import msgpack
 
 from raftpay import native
+from raftpay.ledger.command_codec import EncodedAccounts
 from raftpay.ledger.fields import (
     encode_metadata,
     is_amount,
@@ -45,7 +46,9 @@ class AccountOpener:
         if not (native.IS_COMPILED and events and (encoded := _try_encode(events))):
             return create_batch(self, events, time)
         tables.report_progress()
-        is_import = bool(events[0].flags & self.imported_flag)
+        # Encoded accounts are decoded only for an import, a linked chain, or an account that Python must decide.
+        flags = events.flags if isinstance(events, EncodedAccounts) else _KNOWN_FLAGS
+        is_import = bool(flags & self.imported_flag and events[0].flags & self.imported_flag)
         batch = native.applying.AccountBatch(
             tables.accounts, encoded, time, tables.caller, tables.first_row_of_new_accounts, is_import
         )
@@ -53,13 +56,14 @@ class AccountOpener:
             # Imported accounts are opened in the order of their times, so only the first can lie in a closed period.
             is_closed = is_import and tables.calendar.is_closed_at(events[first].timestamp)
             end = opened = first if is_closed else batch.open(first)
-            while end > first and events[end - 1].flags & LINKED:
+            while flags & LINKED and end > first and events[end - 1].flags & LINKED:
                 end -= 1
             if end < opened:
                 tables.roll_back_accounts_to(len(tables.accounts) - (opened - end))
             self.compiled_count += end - first
             results += [int(CreateAccountResult.CREATED)] * (end - first)
-            results += create_events(self, events[end : chain_end(events, end)], time + end, is_import=is_import)
+            if end < len(events):
+                results += create_events(self, events[end : chain_end(events, end)], time + end, is_import=is_import)
         return results
 
     def mark(self) -> tuple[int, int]:
@@ -134,6 +138,8 @@ class AccountOpener:
 
 def _try_encode(events: Sequence[Account]) -> bytes | None:
     """Encode the accounts for the compiled code, or return None if msgpack cannot represent one of their values."""
+    if isinstance(events, EncodedAccounts):
+        return events.encoded
     try:
         return msgpack.encode(events)
     except (OverflowError, UnicodeEncodeError):
@@ -146,7 +152,8 @@ def accounts_read_by(command: Command, accounts: Accounts) -> list[int]:
     ids = list[str]()
     for request in (*command.requests, *(step.request for step in steps)):
         if isinstance(request, CreateAccounts):
-            ids += [event.id for event in request.events]
+            events: Sequence[Account] = request.events
+            ids += events.ids() if isinstance(events, EncodedAccounts) else [event.id for event in events]
         elif isinstance(request, UpdateAccount):
             ids.append(request.account_id)
     return sorted({row for row in map(accounts.rows.get, ids) if row is not None})

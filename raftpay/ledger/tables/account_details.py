@@ -7,7 +7,7 @@ On the event loop, use `read`, which never waits for the disk. The other methods
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from msgspec import msgpack
 
@@ -130,6 +130,8 @@ class AccountDetails:
         references, metadata = new_texts(), new_texts()
         for group, start, end in self._pieces(first, last):
             if isinstance(group, _Group):
+                if end - start == last - first:
+                    return texts_between(group.references, start, end), texts_between(group.metadata, start, end)
                 references.extend(texts_between(group.references, start, end))
                 metadata.extend(texts_between(group.metadata, start, end))
                 continue
@@ -142,6 +144,9 @@ class AccountDetails:
 
     def metadata_bytes(self, first: int, last: int) -> int:
         """Return the size of the metadata of the accounts [first, last) as UTF-8."""
+        pieces = [*self._pieces(first, last)]
+        if all(isinstance(group, _Group) for group, _, _ in pieces):
+            return sum(count_bytes(cast(_Group, group).metadata, start, end) for group, start, end in pieces)
         return count_bytes(self.between(first, last)[1], 0, last - first)
 
     def _pieces(self, first: int, last: int) -> Iterator[tuple[_Group | TableRef, int, int]]:
@@ -167,8 +172,9 @@ class AccountDetails:
         while first < len(references):
             group = self._last
             last = min(len(references), first + self.group_accounts - len(group.references))
-            group.references.extend(texts_between(references, first, last))
-            group.metadata.extend(texts_between(metadata, first, last))
+            is_whole = last - first == len(references)
+            group.references.extend(references if is_whole else texts_between(references, first, last))
+            group.metadata.extend(metadata if is_whole else texts_between(metadata, first, last))
             if len(group.references) == self.group_accounts:
                 self._groups.append(_Group(new_texts(), new_texts()))
             first = last
