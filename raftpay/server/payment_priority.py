@@ -8,7 +8,8 @@ log is growing:
    several in a row. The costly callers and the payments each get an equal share of the loop's time, however many
    connections a caller has.
 3. While small writes are arriving, a huge request is not decoded until the previous huge write has its results, and the
-   payments that waited behind that write have had time to pass.
+   payments that waited behind that write have had time to pass. If followers that are still applying it delay those
+   payments, it waits for their answer too, because a client sends its next payments only then.
 """
 
 import asyncio
@@ -50,9 +51,13 @@ class PaymentPriority:
         self._callers: dict[str, float] = {}
         # When the latest small write arrived.
         self._paid_s = float("-inf")
-        # The latest huge write, until it is seen to have ended, and the time from which the next one may be decoded.
-        self._huge: Call | None = None
+        # The write that the next huge request waits for, until it is seen to have ended, and the time from which that
+        # request may be decoded. The write is the latest huge one, and then `_payment`.
+        self._awaited: Call | None = None
         self._huge_from_s = float("-inf")
+        # A small write that came during the latest huge one or just after it, and whether a later one may replace it.
+        self._payment: Call | None = None
+        self._takes_payment = False
 
     def _has_grown_within(self, seconds: float) -> bool:
         now_s = self._loop.time()
@@ -72,21 +77,26 @@ class PaymentPriority:
     def note_write(self, call: Call, *, is_small: bool) -> None:
         """Record that a write has been decoded and checked."""
         if call.size_bytes > HUGE_BYTES:
-            self._huge = call if self.has_payers else None
+            self._awaited, self._payment, self._takes_payment = call if self.has_payers else None, None, True
         elif is_small:
             self._paid_s = self._loop.time()
-            self._look_at_huge(self._paid_s)
+            self._look_at_awaited(self._paid_s)
+            if self._takes_payment and self._paid_s < self._huge_from_s:
+                self._payment, self._takes_payment = call, self._awaited is not None
 
-    def _look_at_huge(self, now_s: float) -> None:
-        if self._huge is not None:
+    def _look_at_awaited(self, now_s: float) -> None:
+        if self._awaited is not None:
             self._huge_from_s = now_s + _HUGE_INTERVAL_S
-            self._huge = self._huge if self._huge.is_open else None
+            self._awaited = self._awaited if self._awaited.is_open else None
 
     def delay_s(self, connection: CallerConnection, size_bytes: int) -> float:
         """Return how long a large request of this size must wait before this method is asked again, or 0."""
         if size_bytes <= HUGE_BYTES:
             return self.rest_s(connection)
-        self._look_at_huge(now_s := self._loop.time())
+        if self._awaited is None and self._payment is not None:
+            self._awaited = self._payment if self._payment.is_open else None
+            self._payment, self._takes_payment = None, False
+        self._look_at_awaited(now_s := self._loop.time())
         return max(self.rest_s(connection), self._huge_from_s - now_s)
 
     def charge(self, connection: CallerConnection, took_s: float) -> None:

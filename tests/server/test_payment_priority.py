@@ -147,3 +147,25 @@ def test_a_huge_request_waits_for_the_previous_one_while_there_are_payments(sche
     node.wait(REST_S_MAX)
 
     assert dict(node.steps)[2] - STEP_S == pytest.approx(begins_s, abs=0.05)
+
+
+@pytest.mark.parametrize("is_during", [True, False], ids=["during", "just after"])
+def test_a_huge_request_waits_for_one_payment_that_the_previous_one_has_delayed(schedule, is_during):
+    node = Node(schedule, is_log_growing=False)
+    node.send(payer := connect(node.server, MODEST), 0, 10)
+    for number in (1, 2):
+        node.send(connect(node.server, GREEDY), number, HUGE_BYTES)
+    node.wait(2 * STEP_S)
+
+    if is_during:
+        node.send(payer, 3, 10)
+    node.loop.deliver(node.calls[1].answer, None)
+    if not is_during:
+        node.send(payer, 3, 10)
+    node.wait(0.3)
+    node.loop.deliver(node.calls[2].answer, None)
+    node.send(payer, 4, 10)
+    node.wait(REST_S_MAX)
+
+    assert [number for number, _ in node.steps] == [0, 1, 3, 4, 2]
+    assert dict(node.steps)[2] - dict(node.steps)[4] < 0.05
