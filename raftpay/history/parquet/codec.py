@@ -131,23 +131,21 @@ class _TextColumn:
 
 
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
-    cells = bytearray(_packed(lengths))
-    # Copy a megabyte at a time, so that the event loop's thread can take the GIL in between.
-    for at in range(0, len(utf8), 1 << 20):
-        cells += utf8[at : at + (1 << 20)]
-    data = zstd.compress(cells, _ZSTD_LEVEL)
+    # numpy releases the GIL while it copies. Otherwise the event loop would wait for it after each system call.
+    cells = np.concatenate([np.frombuffer(part, np.uint8) for part in (_packed(lengths), utf8)])
+    data = zstd.compress(cells.data, _ZSTD_LEVEL)
     if not _unpacks_to(data, cells):
         raise AssertionError("compressed texts differ from those given: this machine's memory fails")
     head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
     return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
 
 
-def _unpacks_to(data: bytes, cells: bytearray) -> bool:
+def _unpacks_to(data: bytes, cells: NDArray[np.uint8]) -> bool:
     """Return whether `data` decompresses to `cells`, comparing in pieces because a page may have 100 MB."""
     reader, at = zstd.ZstdDecompressor(), 0
     while not reader.eof:
         piece = reader.decompress(b"" if at else data, 1 << 20)
-        if not (piece or reader.eof) or not cells.startswith(piece, at):
+        if not (piece or reader.eof) or cells[at : at + len(piece)].tobytes() != piece:
             return False
         at += len(piece)
     return at == len(cells)

@@ -268,7 +268,8 @@ class LedgerSnapshotVersionError(ValueError):
 
 def packed_message(content: Struct) -> bytes:
     body = _encoder.encode(content)
-    return _LENGTH.pack(len(body)) + body
+    # `join` releases the GIL while it copies a long message, and `+` does not.
+    return b"".join((_LENGTH.pack(len(body)), body))
 
 
 def read_ledger_snapshot(chunks: Iterable[bytes]) -> tuple[LedgerHead, Iterator[LedgerPart]]:
