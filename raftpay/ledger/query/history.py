@@ -258,10 +258,15 @@ class RowHistory:
                 yield
         kept = chain(self._kept.values(), *self._kept_legs.values())
         rows = [*{one.row: None for one in kept if isinstance(one, LedgerRow) and not one.flags & (VOID | NOTE)}]
+        yield from self._keep_totals(rows)
+        yield from self.rehearse(ids, refunded_ids, reversed_ids)
+        # The totals are out of date if more rows have left memory meanwhile. Otherwise this reads nothing.
+        yield from self._keep_totals(rows)
+
+    def _keep_totals(self, rows: Sequence[int]) -> Slices[None]:
         end = self._tables.transfers.blocks[0].first
         totals = yield from self.targeting(rows, end=end)
         self._kept_totals, self._kept_end = {row: totals.get(row) for row in rows}, end
-        yield from self.rehearse(ids, refunded_ids, reversed_ids)
 
     def forget_kept_rows(self) -> None:
         self._kept, self._kept_legs, self._kept_totals = {}, {}, {}
