@@ -5,7 +5,19 @@ from collections import Counter
 import pytest
 from msgspec import msgpack
 
-from raftpay.ledger import CreateTransferResult, Transaction, Transfer, TransferFlag
+from raftpay.ledger import (
+    Account,
+    Command,
+    CreateAccounts,
+    CreateTransferResult,
+    CreateTransfers,
+    Ledger,
+    Transaction,
+    Transfer,
+    TransferFlag,
+)
+from raftpay.ledger.snapshot.window import WindowSizes
+from tests.ledger.sealed_in_memory import SealedInMemory
 from tests.server.cluster import STEADY, run_scenario, until
 from tests.server.test_sealing import EXISTS, FAILED, SIZES, pay, results_of, sealed
 
@@ -78,6 +90,32 @@ def test_rows_are_read_ahead_and_the_results_and_order_stay_the_same(run_cluster
             await assert_same_ledgers(cluster, leader)
 
     run_scenario(scenario)
+
+
+def test_refund_totals_are_read_again_if_rows_leave_memory_during_the_reading():
+    ledger = Ledger(sealed_rows := SealedInMemory(), sizes=WindowSizes(1, 1))
+
+    def apply_and_seal(request):
+        ledger.apply(Command(ledger.time + 1, [request]))
+        for segment in ledger.segments():
+            sealed_rows.seal(segment.rows())
+            ledger.drop_before(segment.number + 1)
+        ledger.apply(Command(ledger.time + 1, []))
+
+    apply_and_seal(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]))
+    apply_and_seal(CreateTransfers([Transfer("t0", "alice", "bob", 1)]))
+    targeting, ends = sealed_rows.targeting, []
+    sealed_rows.targeting = lambda rows, end: ends.append(end) or targeting(rows, end=end)
+    late = Command(10**6, [CreateTransfers(refunds("late", [0]))])
+    steps = ledger.read_ahead(late)
+    while not ends:
+        next(steps)
+    apply_and_seal(CreateTransfers([Transfer.refund("early", "t0", 0)]))
+    list(steps)
+    ends.clear()
+
+    assert ledger.apply(late)[0].results == [CreateTransferResult.CREATED]
+    assert not ends
 
 
 def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
