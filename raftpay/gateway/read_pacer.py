@@ -27,7 +27,7 @@ READ_SHARE: Final = 0.25
 WAIT_S_MAX: Final = 0.1
 SUSPENDED_S: Final = 10.0
 # Waiting reads begin in groups at this interval, so that a group shares its messages to the nodes.
-TICK_S: Final = 0.002
+TICK_S: Final = 0.005
 # This is about what a request costs outside its handler, for its socket and its HTTP.
 HTTP_S: Final = 0.00004
 # A read counts with at most this cost, so that one long download does not delay the reads after it.
