@@ -61,8 +61,6 @@ from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION, TABLE_FILES_
 
 # A view of the accounts is read for this many messages at a time.
 _PARTS_PER_READ: Final = 16
-# Holds are encoded this many at a time, because that holds the GIL and each may have 8 KiB of metadata.
-_PACKED_ROWS: Final = 512
 
 
 @dataclass(slots=True)
@@ -214,8 +212,7 @@ class LedgerSnapshot:
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
             places = array("q", compress(range(len(part)), is_open))
             while places:
-                room = min(PART_ROWS - count, _PACKED_ROWS)
-                some, places = places[:room], places[room:]
+                some, places = places[: PART_ROWS - count], places[PART_ROWS - count :]
                 pieces.append(_packed_rows(columns, some))
                 count += len(some)
                 if count == PART_ROWS:
