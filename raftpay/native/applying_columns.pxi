@@ -477,17 +477,43 @@ cdef inline char *_put_head(char *to, Py_ssize_t size, uint8_t kind) except NULL
     return to + 3
 
 
+cdef void _copy_kept(char *to, const char *data, const int64 *ends, const uint8_t[::1] is_kept) noexcept nogil:
+    cdef Py_ssize_t place, start = 0
+    for place in range(is_kept.shape[0]):
+        if is_kept[place] and ends[place] > start:
+            memcpy(to, data + start, ends[place] - start)
+            to += ends[place] - start
+        start = ends[place]
+
+
+cdef Texts _selected_texts(Texts column, const uint8_t[::1] is_kept):
+    """Return the chosen texts of a column, which must no longer change."""
+    cdef Texts texts = Texts()
+    cdef Py_ssize_t place, size = 0
+    for place in range(len(is_kept)):
+        if is_kept[place]:
+            size += column.span(place).size
+            _append[int64](texts._ends, size)
+    texts.reserve(size)
+    texts._size = size
+    cdef char *to = PyByteArray_AS_STRING(texts._data)
+    cdef const char *data = PyByteArray_AS_STRING(column._data)
+    cdef const int64 *ends = column._ends.data.as_longlongs
+    if size >= LONG_BYTES:
+        with memoryview(column._data):
+            with nogil:
+                _copy_kept(to, data, ends, is_kept)
+    elif size:
+        _copy_kept(to, data, ends, is_kept)
+    return texts
+
+
 def selected(column, const uint8_t[::1] is_kept not None):
     """Return a new column of the same type, with the values whose entry in `is_kept` is nonzero."""
     assert len(column) == len(is_kept)
     cdef Py_ssize_t place, size, count = 0
-    cdef Texts texts
     if isinstance(column, Texts):
-        texts = Texts()
-        for place in range(len(is_kept)):
-            if is_kept[place]:
-                texts.add((<Texts>column).span(place))
-        return texts
+        return _selected_texts(column, is_kept)
     cdef array numbers = column
     for place in range(len(is_kept)):
         count += is_kept[place] != 0

@@ -2,7 +2,7 @@
 
 from array import array
 from datetime import date
-from itertools import groupby, product
+from itertools import compress, groupby, product
 from random import Random
 
 import msgspec
@@ -445,3 +445,15 @@ def test_dates_are_read_as_msgspec_reads_them() -> None:
 
     assert len(sent) == ledger.compiled_count == 5 * 365 + 2
     assert all(str(one.value_date) == one.id for one in ledger.lookup_transfers([event.id for event in sent]))
+
+
+@pytest.mark.parametrize("length", [0, 3, 300_000])
+def test_selected_texts_are_those_of_a_list(length: int) -> None:
+    texts, column = ["", *(letter * length for letter in "aé家b"), "", "z"], native.Texts()
+    column.extend(texts)
+
+    for is_kept in map(bytes, product((0, 1), repeat=len(texts))):
+        kept = native.applying.selected(column, is_kept)
+        kept.append("more")
+
+        assert kept[:] == [*compress(texts, is_kept), "more"]

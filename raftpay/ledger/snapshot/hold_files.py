@@ -25,6 +25,9 @@ from raftpay.ledger.tables.holds import PENDING_OPEN, PendingTable, RetainedPart
 # A new file has a quarter as many holds as a group has accounts. A rewritten one has at least a quarter of that.
 _SHRINKING: Final = 4
 _IS_OPEN: Final = bytes(status == PENDING_OPEN for status in range(256))
+# In msgpack, longer bytes than _BIN_16_BYTES_MAX begin with _BIN_32 and their length.
+_BIN_16_BYTES_MAX: Final = 0xFFFF
+_BIN_32: Final = b"\xc6"
 _TO_DIGITS: Final = bytes.maketrans(b"\0\1", b"01")
 _FROM_DIGITS: Final = bytes.maketrans(b"01", b"\0\1")
 
@@ -38,6 +41,18 @@ class _PackedHolds(Struct, frozen=True, array_like=True):
 
 _encode: Final = msgpack.Encoder().encode
 _decode: Final = msgpack.Decoder(_PackedHolds).decode
+
+
+def _encoded(holds: _PackedHolds) -> bytes:
+    """Return the same bytes as `_encode`, which would hold the GIL while it copies up to 64 MiB of metadata."""
+    count = len(holds.columns)
+    # Each column is first encoded as a nil of one byte, and those are cut off.
+    parts = [_encode((holds.rows, [None] * count))[:-count]]
+    for items in holds.columns:
+        parts.append(_encode([None] * len(items))[: -len(items)])
+        for item in items:
+            parts += (_BIN_32 + len(item).to_bytes(4), item) if len(item) > _BIN_16_BYTES_MAX else (_encode(item),)
+    return b"".join(parts)
 
 
 class StoredHolds(NamedTuple):
@@ -115,11 +130,11 @@ class HoldFileWriter:
 
         def blocks() -> Iterator[bytes]:
             for part, is_chosen in batch:
-                kept = part.only(is_chosen)
+                kept = part.only(is_chosen) if 0 in is_chosen else part
                 slots.extend(kept.cells.links)
                 cells = kept.cells.all[: len(columns_of(kept.cells.version))]
                 columns = [(pack_numbers(one),) if isinstance(one, array) else pack_texts(one) for one in cells]
-                yield _encode(_PackedHolds(pack_numbers(kept.rows), columns))
+                yield _encoded(_PackedHolds(pack_numbers(kept.rows), columns))
 
         ref = yield from self._files.write("holds", blocks())
         return StoredHolds(ref, slots, b"\1" * len(slots))
