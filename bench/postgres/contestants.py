@@ -25,6 +25,7 @@ from raftpay.admin.certificates import make_gateway_certificate
 from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay.protocol import Role
 from raftpay.times import timestamp_of
+from raftpay.wire.tls import NODES_CA
 
 _HERE: Final = Path(__file__).parent
 _PIPES: Final[dict[str, Any]] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -102,12 +103,17 @@ class Deployment:
         # Times at which the history was growing.
         self.times: list[int] = operator.answer()
         operator.process.kill()
-        serve: list[object] = ["serve", "--config", self._config_path, "--listen", f"{LOOPBACK}:{free_ports(1)[0]}"]
+        serve: list[object] = ["serve", "--listen", f"{LOOPBACK}:{free_ports(1)[0]}"]
+        # A gateway keeps sending its lookups to one of the given nodes, chosen at random, and a follower answers them
+        # with fewer messages than the leader. Give it only the followers, or the ratios would depend on that chance.
+        leader = cluster.wait_leader()
+        serve += [f"--address={cluster.address(name)}" for name in cluster.names if name != leader]
         if config.tls is not None:
             with Client(cluster.addresses, certificate=config.certificate) as client:
                 self.token = client.add_access("wallet", Role.PAYER, accounts="w:")
             make_gateway_certificate(config.cluster_id, tls := config.tls.folder, "bench", [LOOPBACK])
             serve += ["--tls-cert", tls / "gateway-bench.crt", "--tls-key", tls / "gateway-bench.key"]
+            serve += ["--certificate", tls / NODES_CA]
         self.gateway = self._start("-m", "raftpay_cli", *serve)
         # A payer beside readers has a process of its own, as it would in an application.
         self.payer, self.others = self._start_client(), self._start_client()
