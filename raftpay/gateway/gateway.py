@@ -165,7 +165,7 @@ class Gateway:
                 raise _busy()
             try:
                 if is_paced := lineage is None and self._pacer.is_pacing:
-                    await self._pacer.wait_turn()
+                    await self._pacer.wait_turn(token)
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )

@@ -3,8 +3,9 @@
 A payment needs the event loop about six times on its way through the gateway. If each iteration of the loop serves
 dozens of reads, the payment waits for all of them six times. So while writes are arriving:
 
-1. Reads begin in order of arrival, at a pace that leaves most of the worker's time free. The pace follows from the
-   processor time that recent reads have taken, so it does not depend on how long the nodes take to answer.
+1. Reads begin at a pace that leaves most of the worker's time free. The pace follows from the processor time that
+   recent reads have taken, so it does not depend on how long the nodes take to answer. Tokens take turns, so that one
+   token's many reads do not delay the others. The reads of a token begin in order of arrival.
 2. Pacing helps only if callers slow down in turn. If a read would have to wait longer than WAIT_S_MAX, they evidently
    do not. Then all reads begin, and none is paced for SUSPENDED_S, so the worker serves as many as it can.
 
@@ -49,8 +50,11 @@ class ReadPacer:
         self._pacing_until_s = self._suspended_until_s = -inf
         # The average processor time of a read, and the loop time from which the next read to arrive may begin.
         self._cost_s, self._next_s = HTTP_S, -inf
-        # The waiting reads, each with the time from which it may begin. A timer is set exactly while there are any.
-        self._waiting: deque[tuple[float, asyncio.Future[None]]] = deque()
+        # The waiting reads of each token, each with the time by which it must begin. Tokens take turns in this order.
+        # A timer is set exactly while there are any.
+        self._waiting: dict[str, deque[tuple[float, asyncio.Future[None]]]] = {}
+        # The times from which a further read may begin. There are as many as there are waiting reads.
+        self._begins_s: deque[float] = deque()
 
     def note_write(self) -> None:
         if (now_s := self._loop.time()) >= self._suspended_until_s:
@@ -61,7 +65,7 @@ class ReadPacer:
         """Whether a read that arrives now must call `wait_turn`, and then run within `measure`."""
         return self._loop.time() < self._pacing_until_s
 
-    async def wait_turn(self) -> None:
+    async def wait_turn(self, token: str) -> None:
         now_s = self._loop.time()
         # Time that reads have left unused is saved for only one tick, because more would allow a long burst.
         begin_s = max(self._next_s, now_s - TICK_S)
@@ -72,7 +76,8 @@ class ReadPacer:
             if not self._waiting:
                 self._loop.call_later(TICK_S, self._tick)
             turn: asyncio.Future[None] = self._loop.create_future()
-            self._waiting.append((begin_s, turn))
+            self._waiting.setdefault(token, deque()).append((now_s + WAIT_S_MAX, turn))
+            self._begins_s.append(begin_s)
             await turn
 
     @types.coroutine
@@ -97,14 +102,27 @@ class ReadPacer:
                 interruption = error
 
     def _tick(self) -> None:
-        waiting, now_s = self._waiting, self._loop.time()
+        waiting, begins_s, now_s = self._waiting, self._begins_s, self._loop.time()
         if has_ended := now_s >= self._pacing_until_s:
             self._next_s = -inf
-        while waiting and (has_ended or waiting[0][0] <= now_s):
-            if not (turn := waiting.popleft()[1]).done():
-                turn.set_result(None)
+        while waiting and (has_ended or begins_s[0] <= now_s):
+            begins_s.popleft()
+            self._begin(next(iter(waiting)))
+        # A read that other tokens have overtaken for too long begins out of turn.
+        for token, reads in list(waiting.items()):
+            while reads and reads[0][0] <= now_s:
+                begins_s.pop()
+                self._begin(token)
         if waiting:
             self._loop.call_later(TICK_S, self._tick)
+
+    def _begin(self, token: str) -> None:
+        """Let the token's oldest read begin, and move the token to the end of the line."""
+        reads = self._waiting.pop(token)
+        if not (turn := reads.popleft()[1]).done():
+            turn.set_result(None)
+        if reads:
+            self._waiting[token] = reads
 
 
 async def _steps_of(read: Awaitable[Reply]) -> Reply:

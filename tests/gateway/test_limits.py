@@ -129,7 +129,7 @@ def test_a_token_with_much_work_waits_for_another():
 
 def test_reads_are_paced_after_a_write_and_lookups_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatch):
     passed, wait_turn, run = [], ReadPacer.wait_turn, TokenScheduler.run
-    monkeypatch.setattr(ReadPacer, "wait_turn", lambda self: passed.append("pacer") or wait_turn(self))
+    monkeypatch.setattr(ReadPacer, "wait_turn", lambda *given: passed.append("pacer") or wait_turn(*given))
     monkeypatch.setattr(TokenScheduler, "run", lambda *given: passed.append("scheduler") or run(*given))
     monkeypatch.setattr("raftpay.gateway.read_pacer.PAYING_S", 3600)
 

@@ -33,12 +33,12 @@ class Worker:
         self.used_s += self.cost_s / 2
         return begun_s
 
-    async def read(self):
+    async def read(self, token=""):
         """Returns how long the read has waited."""
         arrived_s = self.clock()
         if not self.pacer.is_pacing:
             return await self._work() - arrived_s
-        await self.pacer.wait_turn()
+        await self.pacer.wait_turn(token)
         return await self.pacer.measure(self._work()) - arrived_s
 
     async def waits(self, count):
@@ -76,6 +76,20 @@ def test_reads_begin_in_order_and_at_the_pace_of_their_cost_only_while_writes_ar
         assert waits[-1] == pytest.approx(19 * each_s, abs=1.1 * TICK_S)
         assert max(Counter(waits).values()) <= TICK_S / each_s + 1
         assert set(await worker.waits(20)) == {0}
+
+    run_unhurried(test())
+
+
+def test_a_token_does_not_wait_behind_the_many_reads_of_another_and_neither_waits_too_long():
+    async def test():
+        async with (worker := Worker(COST_S_MAX)).paying():
+            many = asyncio.ensure_future(worker.waits(24))
+            await asyncio.sleep(TICK_S)
+            modest = [await worker.read("modest") for _ in range(10)]
+
+            assert max(modest) < 4 * TICK_S
+            assert WAIT_S_MAX - TICK_S < max(await many) < WAIT_S_MAX + 1.1 * TICK_S
+            assert worker.pacer.is_pacing
 
     run_unhurried(test())
 
