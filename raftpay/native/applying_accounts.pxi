@@ -1,20 +1,28 @@
 # The columns of the accounts that are not plain arrays, and the work on views of them. Part of applying.pyx.
 
 cdef enum:
-    # glibc gives a block of this size pages of its own, and later enlarges it by remapping them instead of copying.
-    OWN_PAGES_BYTES = 32 << 20
+    # glibc gives a block of this size pages of its own, and later resizes it by remapping them instead of copying. The
+    # size exceeds the free memory that a node keeps (server/process.py), which glibc would use first.
+    OWN_PAGES_BYTES = 72 << 20
     NAME_SHARDS = 256
 
 
-def reserve_pages(column):
-    """Give a long column so much capacity that its growth never copies it. Unused capacity takes no physical memory."""
+def move_to_own_pages(column):
+    """Move a long column to pages of its own, so that its growth no longer copies it.
+
+    The block is enlarged and at once shrunk again. Unused capacity would take no physical memory, but it would count
+    towards RLIMIT_DATA.
+    """
     cdef array numbers
     if isinstance(column, Texts):
-        (<Texts>column).reserve(OWN_PAGES_BYTES - (<Texts>column)._size)
+        PyByteArray_Resize((<Texts>column)._data, max((<Texts>column)._size, <Py_ssize_t>OWN_PAGES_BYTES))
+        PyByteArray_Resize((<Texts>column)._data, (<Texts>column)._size)
         numbers = (<Texts>column)._ends
     else:
         numbers = (<InternedTexts>column)._numbers if isinstance(column, InternedTexts) else column
-    _reserve(numbers, OWN_PAGES_BYTES // numbers.ob_descr.itemsize - Py_SIZE(numbers))
+    cdef Py_ssize_t count = Py_SIZE(numbers)
+    resize(numbers, max(count, OWN_PAGES_BYTES // numbers.ob_descr.itemsize))
+    resize(numbers, count)
 
 
 @cython.final

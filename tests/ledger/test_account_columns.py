@@ -250,15 +250,27 @@ def test_the_index_hardly_grows_within_the_room_that_was_reserved() -> None:
 
 
 @compiled_only
-def test_an_account_costs_no_python_object_and_long_columns_stay_where_they_are() -> None:
+def test_an_account_costs_no_python_object() -> None:
     gc.collect()
     before = sys.getallocatedblocks()
     ledger = ledger_of(LONG_ACCOUNTS)
     gc.collect()
     assert sys.getallocatedblocks() - before < LONG_ACCOUNTS // 20
-    addresses = [column.buffer_info()[0] for column in ledger._tables.accounts.mutable_columns()]
-
-    assert not any(send(ledger, CreateAccounts([Account(f"b{number}", "EUR") for number in range(LONG_ACCOUNTS)])))
-
-    assert [column.buffer_info()[0] for column in ledger._tables.accounts.mutable_columns()] == addresses
     assert len(ledger._tables.histories.rows) == 0
+
+
+@compiled_only
+def test_long_columns_keep_their_cells_and_reserve_no_memory_that_a_limit_would_count() -> None:
+    ledger = ledger_of(LONG_ACCOUNTS - 1)
+    accounts = ledger._tables.accounts
+    before = [column[:] for column in accounts._all_columns()]
+
+    tracemalloc.start()
+    results = send(ledger, CreateAccounts([Account("last", "EUR")]), CreateAccounts([Account("next", "EUR")]))
+    kept_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert not any(results)
+    assert kept_bytes < 200 * LONG_ACCOUNTS
+    assert [column[: LONG_ACCOUNTS - 1] for column in accounts._all_columns()] == before
+    assert accounts.ids[LONG_ACCOUNTS - 1 :] == ["last", "next"]

@@ -70,10 +70,10 @@ def index_ids(index: dict[str, int], ids: list[str], first: int) -> None:
         index.update(zip(ids[first:], count(first)))
 
 
-def reserve_pages(columns: Iterable["list[str] | array[int]"]) -> None:
+def move_to_own_pages(columns: Iterable["list[str] | array[int]"]) -> None:
     """Prepare columns that have reached LONG_ACCOUNTS for further growth."""
     for column in columns if native.IS_COMPILED else ():
-        native.applying.reserve_pages(column)
+        native.applying.move_to_own_pages(column)
 
 
 def texts_between(column: list[str], first: int, last: int) -> list[str]:

@@ -24,12 +24,12 @@ from raftpay.ledger.tables.account_columns import (
     SparseColumn,
     extend_numbered,
     index_ids,
+    move_to_own_pages,
     new_id_index,
     new_interned_texts,
     numbered,
     pack_numbers,
     pack_texts,
-    reserve_pages,
     texts_between,
     unpack_numbers,
     unpack_texts,
@@ -164,7 +164,7 @@ class Accounts:
     def note_grown(self, before: int) -> None:
         """Prepare the columns for further growth if they have just become long. They had `before` accounts."""
         if before < LONG_ACCOUNTS <= len(self.ids):
-            reserve_pages(self._all_columns())
+            move_to_own_pages(self._all_columns())
 
     def balance_columns(self) -> BalanceColumns:
         """Return the balance columns in their fixed order: debits pending and posted, credits pending and posted."""
