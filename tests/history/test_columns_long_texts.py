@@ -1,10 +1,20 @@
 """Columns of over 1 MiB take other paths than short ones, on which the event loop can run."""
 
+import tracemalloc
+from contextlib import closing
+
+import pytest
+
 from raftpay import native
+from raftpay.history.archive import Archive
 from raftpay.history.columns import lengths_of, utf8_of
 from raftpay.history.index.keys import PackedKeys, pairs
+from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.row import joined_texts
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.disk import RealDisk
 
 
 def test_a_long_column_is_copied_and_measured_exactly():
@@ -18,3 +28,23 @@ def test_a_long_column_is_copied_and_measured_exactly():
     if native.IS_COMPILED:
         packed = PackedKeys.of(texts)
         assert native.sealing.pairs(packed.data, packed.ends) == pairs(packed.data, packed.ends)
+
+
+@pytest.mark.skipif(not native.IS_COMPILED, reason="tracing the Python versions takes minutes")
+@pytest.mark.parametrize("distinct", [1, 2])
+@pytest.mark.parametrize("is_row_major", [False, True])
+def test_sealing_takes_about_three_times_the_size_of_the_metadata(tmp_path, distinct, is_row_major):
+    rows = 2000
+    metadata = [{f"{key:x}": letter * 250 for key in range(16)} for letter in "éö"]
+    transfers = [Transfer(f"t{number}", "a", "b", 1, metadata=metadata[number % distinct]) for number in range(rows)]
+    ledger = Ledger(sizes=WindowSizes(rows, rows))
+    ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]), CreateTransfers(transfers)]))
+    (segment,) = ledger.segments()
+
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", writes_row_major=is_row_major)) as archive:
+        tracemalloc.start()
+        run_steps(archive.seal(segment.rows()))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+
+    assert peak_bytes < 3.5 * rows * len(encode_metadata(metadata[0]).encode())

@@ -127,17 +127,18 @@ class _TextColumn:
             return _page_of_one_text(least, rows.stop - rows.start)
         part = part_of(self._texts, rows)
         lengths = np.diff(ends_of(part), prepend=0).astype("<i4")
-        return _page_of_texts(lengths, utf8_view_of(part), (least, greatest))
+        # numpy releases the GIL while it copies. Otherwise the event loop would wait for it after each system call.
+        cells = np.concatenate([np.frombuffer(data, np.uint8) for data in (_packed(lengths), utf8_view_of(part))])
+        return _page_of_texts(cells, len(lengths), (least, greatest))
 
 
-def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
-    # numpy releases the GIL while it copies. Otherwise the event loop would wait for it after each system call.
-    cells = np.concatenate([np.frombuffer(part, np.uint8) for part in (_packed(lengths), utf8)])
+def _page_of_texts(cells: NDArray[np.uint8], count: int, extremes: tuple[bytes, bytes]) -> _Page:
+    """Return the page for `count` strings. `cells` has their packed lengths and then their bytes."""
     data = zstd.compress(cells.data, _ZSTD_LEVEL)
     if not _unpacks_to(data, cells):
         raise AssertionError("compressed texts differ from those given: this machine's memory fails")
-    head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
-    return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
+    head = _page_head(_TextColumn.encoding, count, len(cells), len(data))
+    return _Page(head + data, count, len(head) + len(cells), *extremes)
 
 
 def _unpacks_to(data: bytes, cells: NDArray[np.uint8]) -> bool:
@@ -155,7 +156,8 @@ def _unpacks_to(data: bytes, cells: NDArray[np.uint8]) -> bool:
 def _page_of_one_text(text: bytes, count: int) -> _Page:
     """Return the page for a column that repeats one string. It is cached, because such columns are common."""
     # `join` is used because it releases the GIL on long inputs, and repeating with `*` does not.
-    return _page_of_texts(np.full(count, len(text), "<i4"), b"".join([text] * count), (text, text))
+    cells = b"".join([_packed(np.full(count, len(text), "<i4")), *[text] * count])
+    return _page_of_texts(np.frombuffer(cells, np.uint8), count, (text, text))
 
 
 def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> bytes:
