@@ -157,6 +157,7 @@ CASES: Final = [
     _shop("create_transfers", "too many adjustments", _batch(lambda: _adjustment("holds/0")), "too_large"),
     _shop("create_transfers", "adjustments of 64 MB", _batch(lambda: _adjustment("holds/0"), FULL // 2)),
     _shop("create_transfers", "refunds of sealed rows", lambda: [[_refund(id_, 0) for id_ in _LEGS]]),
+    _shop("create_transfers", "refunds of rows that were refunded before", lambda: [[*map(_refund, _LEGS)]]),
     _shop("create_transfers", "8 MB", _batch(lambda: Transfer(_id(), "shop:a", "shop:b", 1, metadata=MUCH))),
     _shop(
         "create_transactions",
