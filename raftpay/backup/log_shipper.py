@@ -120,7 +120,7 @@ class LogShipper:
         self._is_stale, self._is_standing_in = True, False
         # The entries of recent small blocks, which will be rewritten as one block.
         self._short: list[Sequence[Entry]] = []
-        # The highest log index that a caller of `wait_covered` has waited for.
+        # The highest log index that `wait_covered` or `request_snapshot` has needed in the target.
         self._wanted = 0
         # Without a lease, `_covered` starts at the target's last block, although there may be a gap before that. This
         # is true until the first caller of `wait_covered` has had that corrected.
@@ -166,6 +166,8 @@ class LogShipper:
 
     def request_snapshot(self) -> None:
         """Make this node ship a snapshot, even if another node is in charge of shipping."""
+        # The snapshot counts only once the target has the applied log too, so do not wait for another node to ship it.
+        self._wanted = max(self._wanted, self._raft.applied_index)
         self._snapshot_shipper.request()
 
     async def wait_covered(self, index: int) -> None:

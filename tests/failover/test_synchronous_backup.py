@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.analytics.export import node_source
+from raftpay.backup import log_shipper
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord
@@ -237,16 +238,21 @@ def test_another_target_counts_only_once_an_operator_says_so(
     run_scenario(scenario)
 
 
-def test_a_leader_ships_a_lost_snapshot_itself_if_no_follower_does(run_cluster: RunCluster, target: Path) -> None:
+def test_a_leader_ships_a_lost_snapshot_itself_without_waiting_for_a_follower(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Within this test, no node stands in for another one that is late, and no leader gives way.
+    monkeypatch.setattr(log_shipper, "_STUCK_S", 600.0)
+    monkeypatch.setattr(fence, "_BEGIN_S", 600.0)
+
     async def scenario() -> None:
-        async with run_cluster(synchronous(target, lease_s=60)) as cluster:
-            old, _ = await paying(cluster, target)
+        async with run_cluster(synchronous(target, lease_s=600)) as cluster:
+            old, client = await paying(cluster, target)
             first, second = sorted(await cluster.followers(), key=lambda node: node.name)
-            # While an entry is only in the tail, a new leader waits for a follower to ship it, and gives way too soon.
-            log = BackupRepository(FolderStore(target)).log("test", old.raft.bootstrap_id)
-            await until(lambda: [*log.chained(old.raft.last_index)])
             for node in (old, first):
                 await node.shipping.stop()
+            await pay(client, "only-in-the-tail")
+            await until(lambda: has(second, "only-in-the-tail"))
             shutil.rmtree(target / "states")
 
             await old.raft.hand_over_to(second.name)
