@@ -118,6 +118,33 @@ def test_refund_totals_are_read_again_if_rows_leave_memory_during_the_reading():
     assert not ends
 
 
+@pytest.mark.parametrize("are_refunds_sealed", [True, False])
+@pytest.mark.parametrize("is_undone_meanwhile", [True, False])
+def test_the_earlier_refunds_of_a_row_are_read_ahead(monkeypatch, are_refunds_sealed, is_undone_meanwhile):
+    monkeypatch.setattr("raftpay.ledger.tables.reversed_amounts._CACHED_MAX", 3)
+    ledger = Ledger(sealed_rows := SealedInMemory(), sizes=WindowSizes(1, 1))
+
+    def apply(request, *, seals):
+        ledger.apply(Command(ledger.time + 1, [request]))
+        for segment in ledger.segments() if seals else ():
+            sealed_rows.seal(segment.rows())
+            ledger.drop_before(segment.number + 1)
+        ledger.apply(Command(ledger.time + 1, []))
+
+    apply(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]), seals=True)
+    apply(CreateTransfers([Transfer(f"t{n}", "alice", "bob", 1) for n in range(3)]), seals=True)
+    apply(CreateTransfers(refunds("early", range(3))), seals=are_refunds_sealed)
+    late = Command(10**6, [CreateTransfers(refunds("late", range(3)))])
+    list(ledger.read_ahead(late))
+    # The cache is full now, so this command trims it.
+    apply(CreateTransfers([Transfer.refund("undo", "early1", 1)] if is_undone_meanwhile else []), seals=False)
+    sealed_rows.rows = sealed_rows.targeting = None
+
+    created = [result == CreateTransferResult.CREATED for result in ledger.apply(late)[0].results]
+
+    assert created == [False, is_undone_meanwhile, False]
+
+
 def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
     async def scenario():
         async with run_cluster(SMALL_COMMANDS, start=False) as cluster:

@@ -163,7 +163,7 @@ class RowHistory:
         tables, transfers = self._tables, self._tables.transfers
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
             self._clear_prefetched()
-        transfers.reversed_amounts.trim_reversed_refunds(transfers.firsts[0])
+        transfers.reversed_amounts.trim_reversed_refunds(transfers.firsts[0], self._kept_totals)
         if candidates := (yield from self.sealed_among(ids)):
             yield from self._prefetch_named(candidates, reversed_ids)
         refunded = (
@@ -259,6 +259,7 @@ class RowHistory:
         kept = chain(self._kept.values(), *self._kept_legs.values())
         rows = [*{one.row: None for one in kept if isinstance(one, LedgerRow) and not one.flags & (VOID | NOTE)}]
         yield from self._keep_totals(rows)
+        yield from self._keep_reversed_refunds(refunded_ids, reversed_ids)
         yield from self.rehearse(ids, refunded_ids, reversed_ids)
         # The totals are out of date if more rows have left memory meanwhile. Otherwise this reads nothing.
         yield from self._keep_totals(rows)
@@ -267,6 +268,17 @@ class RowHistory:
         end = self._tables.transfers.blocks[0].first
         totals = yield from self.targeting(rows, end=end)
         self._kept_totals, self._kept_end = {row: totals.get(row) for row in rows}, end
+
+    def _keep_reversed_refunds(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[None]:
+        """Cache how much of their earlier refunds was reversed, for the kept rows that the command refunds."""
+        amounts = self._tables.transfers.reversed_amounts
+        legs = (self._kept_legs.get(id_, ()) for id_ in dict.fromkeys(reversed_ids))
+        refunded = chain(map(self._kept.get, refunded_ids), *legs)
+        for row in [one.row for one in refunded if isinstance(one, LedgerRow) and not one.flags & PENDING]:
+            if row not in amounts.reversed_refunds and (self._kept_totals.get(row) or amounts.in_memory(row)):
+                changes = amounts.reversed_refund_changes
+                amount = yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
+                amounts.cache_reversed_refunds(row, amount, changes=changes)
 
     def forget_kept_rows(self) -> None:
         self._kept, self._kept_legs, self._kept_totals = {}, {}, {}

@@ -9,7 +9,7 @@ reversals, plus the sum of the reversals of those, and so on. The net refund can
 neither snapshots nor digests store it.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
@@ -67,14 +67,14 @@ class ReversedAmounts:
         if changes == self.reversed_refund_changes and len(self.reversed_refunds) < self._trim_at:
             self.reversed_refunds[row] = amount
 
-    def trim_reversed_refunds(self, first_in_memory: int) -> None:
-        """If the `reversed_refunds` cache is full, evict the rows that have left memory.
+    def trim_reversed_refunds(self, first_in_memory: int, kept: Container[int]) -> None:
+        """If the `reversed_refunds` cache is full, evict the rows that have left memory, except those in `kept`.
 
         Call this only while no rows are prefetched, because prefetched rows rely on their entries.
         """
         if len(self.reversed_refunds) >= self._trim_at:
             self.reversed_refunds = {
-                row: amount for row, amount in self.reversed_refunds.items() if row >= first_in_memory
+                row: amount for row, amount in self.reversed_refunds.items() if row >= first_in_memory or row in kept
             }
             self._trim_at = len(self.reversed_refunds) + _CACHED_MAX
 
