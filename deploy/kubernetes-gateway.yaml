@@ -45,7 +45,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: raftpay:0.5.0
+          image: raftpay:0.6.0
           args:
             - serve
             - --listen=0.0.0.0:7300

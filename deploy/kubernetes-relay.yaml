@@ -43,7 +43,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: relay
-          image: raftpay:0.5.0
+          image: raftpay:0.6.0
           args:
             - relay
             - run

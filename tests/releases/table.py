@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftpay.local.cluster import LocalCluster
+from raftpay.replica.state_machine import COMMAND_VERSION
 from tests.server.cluster import cluster_text
 
 HERE: Final = Path(__file__).resolve().parent
@@ -45,6 +46,11 @@ class Release:
     def __str__(self) -> str:
         return self.commit
 
+    @property
+    def has_present_format(self) -> bool:
+        """Then a hold has nothing to hold back, and the way back stays open without one."""
+        return self.command_version == COMMAND_VERSION
+
 
 FIRST: Final = Release(
     "a4edf80",
@@ -63,6 +69,7 @@ RELEASES: Final = (
     Release("a623c7f"),
     Release("7b0d09e", has_transactions=True, hold="0.3.0", command_version=4),
     Release("0b34447", has_transactions=True, hold="0.4.0", command_version=5),
+    Release("cfcc2a0", has_transactions=True, hold="0.5.0", command_version=6),
 )
 
 

@@ -39,7 +39,7 @@ def test_table_files_appear_only_once_the_upgrade_is_finished_and_the_old_releas
 ) -> None:
     (tmp_path / "backup").mkdir()
     target = (tmp_path / "backup").as_uri()
-    release = RELEASES[-1]
+    (release,) = (one for one in RELEASES if one.hold == "0.4.0")
     old = code_of(release)
     nodes = make_nodes("ledger", f'[backup]\ntarget = "{target}"\n[snapshot]\nlog_bytes_max = 1048576\n')
     bootstrap(release, old, nodes)

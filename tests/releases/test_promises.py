@@ -256,10 +256,11 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
                 folder, ["must", f"node ready --name {name}"], ["pay_kinds", name], ["go_on", name], ["must", "check"]
             )
             nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays", pause_s=0.2)  # noqa: B023 - called at once
-        if release.hold:
+        if release.hold and not release.has_present_format:
             assert command(nodes, "upgrade finish") == 2
             assert "run it again with --yes" in capsys.readouterr().err
             assert command(nodes, "upgrade finish --yes") == 0
+        if release.hold:
             assert [command(nodes, line) for line in ("unit set USDC 6", "check", "upgrade finish")] == [0, 0, 6]
     finally:
         (count,) = finish(payer)
@@ -289,7 +290,7 @@ def upgrade_and_go_back(release: Release, old: Code, nodes: Nodes, target: str) 
     (folder / "wages.csv").write_text(WAGES)
     old.run(folder, ["must", "export --to export"])
     for name in nodes.names:
-        assert command(nodes, "upgrade finish --yes") == 1
+        assert command(nodes, "upgrade finish --yes") == (6 if release.has_present_format else 1)
         nodes.stop_node(name)
         nodes.run(PRESENT, name, hold="" if name == "n3" else release.hold)
         assert command(nodes, f"node ready --name {name}") == 0
@@ -302,9 +303,9 @@ def upgrade_and_go_back(release: Release, old: Code, nodes: Nodes, target: str) 
         ["commands", ["unit set GOLD 3"]],
         read,
     )
-    assert f"Command version {release.command_version} is held by n1, n2." in [
-        one["evidence"] for one in status["findings"]
-    ]
+    holds = [one["evidence"] for one in status["findings"] if "is held by" in one["evidence"]]
+    expected = f"Command version {release.command_version} is held by n1, n2."
+    assert holds == ([] if release.has_present_format else [expected])
     is_refused = "raftpay upgrade finish" in answers["unit set GOLD 3"]["said"]
     assert is_refused == (release.command_version < SETTINGS_VERSION)
 

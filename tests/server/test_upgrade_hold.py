@@ -6,6 +6,7 @@ from raftpay import __version__
 from raftpay.errors import ConfigError, Rejected
 from raftpay.failover.rejoin import NodeRejoin
 from raftpay.protocol import Rejoin
+from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node
 from tests.server.cluster import backup_to, run_scenario
 
@@ -19,12 +20,14 @@ def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_perm
         run_scenario(lambda: Node.start(make_config(), "n1"))
 
 
-def test_the_hold_for_the_next_upgrade_can_be_set_ahead(run_cluster, monkeypatch) -> None:
-    monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", __version__)
+@pytest.mark.parametrize("release", ["0.5.0", __version__])
+def test_a_hold_at_a_release_with_the_present_format_holds_nothing_back(run_cluster, monkeypatch, release) -> None:
+    monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", release)
 
     async def scenario() -> None:
         async with run_cluster() as cluster:
-            assert (await cluster.leader()).raft.upgrade_holders == []
+            raft = (await cluster.leader()).raft
+            assert (raft.upgrade_holders, raft.command_version) == ([], COMMAND_VERSION)
 
     run_scenario(scenario)
 

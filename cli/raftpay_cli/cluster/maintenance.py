@@ -119,6 +119,8 @@ def upgrade() -> None:
     A cluster switches to the new format when its last node is upgraded, and cannot go back. To keep the way back open,
     start the upgraded nodes with RAFTPAY_HOLD_UPGRADE=0.4.0 in their environment. `raftpay status` shows the hold.
     Release 0.4.0 itself does not start with that value: set it when you upgrade a node, and remove it if you go back.
+
+    Release 0.5.0 has the present format, so an upgrade from it needs no hold, and there is nothing to finish.
     """
 
 
