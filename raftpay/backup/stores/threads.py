@@ -4,26 +4,33 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-_THREADS: Final = 16
+THREADS: Final = 16
 # Threads are joined with this short timeout, because an endless wait can miss a Ctrl-C.
 _WAIT_S: Final = 0.1
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
-_is_one_by_one = ContextVar("is_one_by_one", default=False)
+# Any: one such function serves all types of items and results.
+Mapper = Callable[[Callable[[Any], Any], Sequence[Any]], list[Any]]
+
+_mapper: ContextVar[Mapper | None] = ContextVar("mapper", default=None)
+
+
+def _one_by_one(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+    return [work(item) for item in items]
 
 
 @contextmanager
-def sequential_mode() -> Iterator[None]:
-    """Make `parallel_map` run its items in order on the calling thread, so that a simulation is repeatable."""
-    token = _is_one_by_one.set(True)
+def sequential_mode(mapper: Mapper = _one_by_one) -> Iterator[None]:
+    """Make `parallel_map` leave its items to `mapper` on the calling thread, so that a simulation is repeatable."""
+    token = _mapper.set(mapper)
     try:
         yield
     finally:
-        _is_one_by_one.reset(token)
+        _mapper.reset(token)
 
 
 def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
@@ -32,8 +39,8 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
     Raises the first error from `work`, and starts no more items after that error. Unlike an executor's threads, these
     threads do not keep the process from exiting if they hang in a store.
     """
-    if _is_one_by_one.get():
-        return [work(item) for item in items]
+    if (mapper := _mapper.get()) is not None:
+        return mapper(work, items)
     results: dict[int, _Result] = {}
     errors: list[Exception] = []
     places = iter(range(len(items)))
@@ -47,7 +54,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
         except Exception as error:  # noqa: BLE001  the calling thread raises the error again
             errors.append(error)
 
-    threads = [threading.Thread(target=run, daemon=True) for _ in range(min(_THREADS, len(items)))]
+    threads = [threading.Thread(target=run, daemon=True) for _ in range(min(THREADS, len(items)))]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -30,7 +30,7 @@ from raftpay.lab.sim.instrumented_parts import WatchedArchive
 from raftpay.lab.sim.invariants import RaftInvariants
 from raftpay.lab.sim.linearizability import ANSWERED, CLOCK_RATE_ERROR_MAX, RequestHistory
 from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine
-from raftpay.lab.sim.object_store import EVERYONE, Buckets, StoreCondition, StoreRoute
+from raftpay.lab.sim.object_store import EVERYONE, Buckets, RequestClock, StoreCondition, StoreRoute
 from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.lab.sim.runtime import SimScheduler
 from raftpay.lab.sim.settings import CLUSTER
@@ -229,6 +229,7 @@ class SimBackup:
         self._buckets: Buckets = defaultdict(dict)
         self._routes: list[StoreRoute] = []
         self._is_over = False
+        self.request_clock = RequestClock()
         self.objects, self.route = self._buckets[TARGET], self.new_route()
         self.config = BackupConfig(
             TARGET, lease_s=self.scenario.lease_s, interval_s=INTERVAL_S, synchronous=self.scenario.is_synchronous
@@ -253,10 +254,9 @@ class SimBackup:
     def new_route(self) -> StoreRoute:
         """Return a route to the backup store for another cluster, which fails independently of the other routes."""
         rng = random.Random(self._rng.getrandbits(64))
+        weight = 0 if self._is_over else self.scenario.healthy_weight
         self._routes.append(
-            StoreRoute(
-                self._schedule, rng, self._buckets, healthy_weight=0 if self._is_over else self.scenario.healthy_weight
-            )
+            StoreRoute(self._schedule, rng, self._buckets, healthy_weight=weight, clock=self.request_clock)
         )
         return self._routes[-1]
 

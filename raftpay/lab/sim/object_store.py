@@ -2,19 +2,21 @@
 
 Only the S3 requests are simulated. The product's real `BucketStore` interprets the replies, so the simulator also finds
 bugs in that class. A node's worker thread runs in steps, and all requests of one step take effect at the same moment.
+If the route has a steady latency, the step then lasts one such round trip for each request that waited for another.
 """
 
 import random
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from http import HTTPStatus
-from typing import Final
+from typing import Final, TypeVar
 
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.stores.bucket import BucketStore, S3ReplyError
 from raftpay.backup.stores.store import ObjectStore
+from raftpay.backup.stores.threads import THREADS
 from raftpay.lab.sim.runtime import SimScheduler, SimSteps, ThreadHost
 from raftpay.lab.sim.settings import EPOCH_NS
 
@@ -66,12 +68,45 @@ _SLOW: Final = (StoreCondition.SLOW, StoreCondition.AWAY, StoreCondition.LOSING_
 _FLAKES: Final = (*OUTAGES, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_500)
 
 
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+
+class RequestClock:
+    """Adds up the time for which the running step of a worker thread has waited for the store."""
+
+    def __init__(self) -> None:
+        self.waited_s = 0.0
+
+    def map_in_parallel(self, work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+        """Stand in for `parallel_map`: work on the items in order, but count the time as if threads shared them."""
+        free_s, results = [self.waited_s] * THREADS, []
+        try:
+            for item in items:
+                self.waited_s = min(free_s)
+                thread = free_s.index(self.waited_s)
+                results.append(work(item))
+                free_s[thread] = self.waited_s
+        finally:
+            self.waited_s = max(self.waited_s, *free_s)
+        return results
+
+
 class StoreRoute:
     """One cluster's connection to the backup store. A higher `healthy_weight` makes random failures rarer."""
 
     def __init__(
-        self, schedule: SimScheduler, rng: random.Random, buckets: Buckets, *, healthy_weight: int = 0
+        self,
+        schedule: SimScheduler,
+        rng: random.Random,
+        buckets: Buckets,
+        *,
+        healthy_weight: int = 0,
+        clock: RequestClock | None = None,
     ) -> None:
+        self.clock = clock or RequestClock()
+        # Every request takes at least this long.
+        self.latency_s = 0.0
         self.schedule, self.rng, self.buckets = schedule, rng, buckets
         # The conditions to draw from at random. FULL is left out, because a real store is never full only briefly.
         self._conditions = [StoreCondition.WELL] * healthy_weight + [
@@ -89,7 +124,7 @@ class StoreRoute:
         """Return the store, threads and clock through which the named node reaches the backup."""
         return BackupEnvironment(
             open_store=partial(self.open_store, name=name),
-            threads=lambda _loop: SimSteps(host, partial(self._lasts_s, name)),
+            threads=lambda _loop: SimSteps(host, partial(self._lasts_s, name), lambda: self.clock.waited_s),
             clock_ns=self.clock_ns,
             knock=knock,
         )
@@ -166,6 +201,8 @@ class SimRequests:
         self._objects.pop(name, None)
 
     def _condition(self) -> StoreCondition:
+        """Let one request take its time, and return how the store answers it."""
+        self._route.clock.waited_s += self._route.latency_s
         condition, rng = self._route.condition(self._name), self._route.rng
         return rng.choice(_FLAKES) if condition is StoreCondition.FLAKY and rng.random() < FLAKY_SHARE else condition
 

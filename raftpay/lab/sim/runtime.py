@@ -371,10 +371,14 @@ class SimSyncs:
 class SimSteps:
     """Replaces a worker thread. Each step of a job takes simulated time, and the process may end between two steps.
 
-    `lasts_s` returns the duration of the next step.
+    `lasts_s` returns the time until the next step takes effect. `waited_s` is a clock that advances while a step waits
+    for a server. That time passes after the step has taken effect.
     """
 
-    def __init__(self, host: ThreadHost, lasts_s: Callable[[], float] | None = None) -> None:
+    def __init__(
+        self, host: ThreadHost, lasts_s: Callable[[], float] | None = None, waited_s: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        self._waited_s = waited_s
         self._host, self._lasts_s = host, lasts_s or partial(host.rng.uniform, *STEP_S)
         self._series: deque[tuple[Steps, StepsDone]] = deque()
 
@@ -396,16 +400,21 @@ class SimSteps:
         if self._host.loop.is_dead:
             return
         steps, done = self._series[0]
+        began_s = self._waited_s()
+        then: Callable[[], None] = self._later
         try:
             next(steps)
         except StopIteration:
-            self._end(done, None)
+            then = partial(self._end, done, None)
         except StorageError as failure:
-            self._end(done, failure)
+            then = partial(self._end, done, failure)
         except PowerLossError:
             self._host.on_crash()
+            return
+        if (waited_s := self._waited_s() - began_s) > 0:
+            self._host.schedule.after(waited_s, then)
         else:
-            self._later()
+            then()
 
     def _end(self, done: StepsDone, error: StorageError | None) -> None:
         self._series.popleft()

@@ -249,7 +249,7 @@ class Simulation:
         self.schedule.enter(None)
 
     def _pass_time(self, end_s: float, is_over: Callable[[], bool]) -> None:
-        with sequential_mode():
+        with sequential_mode(self.backup.request_clock.map_in_parallel):
             self.schedule.run_until(end_s, lambda: self.trace.violation is not None or is_over())
         if self.trace.violation is not None:
             raise self.trace.violation

@@ -116,3 +116,18 @@ def test_a_write_that_fails_may_be_stored(condition: StoreCondition) -> None:
     route.schedule.run_until(10.0, lambda: False)
 
     assert route.buckets[URL] == {"log/1": b"entries"}
+
+
+def test_requests_take_one_round_trip_each_unless_they_run_in_parallel() -> None:
+    route = StoreRoute(SimScheduler(), random.Random(1), defaultdict(dict))
+    route.latency_s = 0.25
+    store = route.open_store(URL, "n1")
+    store.put_new("log/1", b"entries")
+
+    def seconds_for(mapper) -> float:
+        before_s = route.clock.waited_s
+        mapper(store.get, ["log/1"] * 3)
+        return route.clock.waited_s - before_s
+
+    assert seconds_for(lambda get, names: [*map(get, names)]) == 0.75
+    assert seconds_for(route.clock.map_in_parallel) == 0.25
