@@ -5,18 +5,19 @@
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from operator import attrgetter
 from types import ModuleType
 from typing import Final
 
-# Maps each old import path to the module that replaces it. None marks an empty parent package of other old paths.
+from raftpay.former_pickles import PICKLED_MODULES, find_class
+
+# Maps each old import path to the module that replaces it.
 FORMER_PATHS: Final = {
     "raftpay.gateway.views": "raftpay.app.views",
     "raftpay.operations": "raftpay.protocol",
-    "raftpay.ops": None,
-    "raftpay.ops.drills": None,
     "raftpay.ops.drills.standards": "raftpay.lab.drills.standards",
     "raftpay.ops.local": "raftpay.local.cluster",
     "raftpay.ops.pay": "raftpay.payments.legacy_api",
@@ -53,19 +54,23 @@ def _former_names(path: str, target: ModuleType) -> dict[str, object]:
 
 
 class _FormerPathFinder:
-    """Finds and loads the modules of FORMER_PATHS, following the protocols of `importlib`."""
+    """Finds and loads the modules of FORMER_PATHS and PICKLED_MODULES, and their packages, for `importlib`."""
 
     def find_spec(self, name: str, _path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in FORMER_PATHS:
+        paths = (*FORMER_PATHS, *PICKLED_MODULES)
+        is_package = any(path.startswith(f"{name}.") for path in paths)
+        if name not in paths and not is_package:
             return None
         # mypy wants an importlib.abc.Loader here. This class does not inherit from it, because that import is slow.
-        return ModuleSpec(name, self, is_package=FORMER_PATHS[name] is None)  # type: ignore[arg-type]
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        if (target_path := FORMER_PATHS[module.__name__]) is not None:
+        if module.__name__ in PICKLED_MODULES:
+            vars(module)["__getattr__"] = partial(find_class, module.__name__)
+        if (target_path := FORMER_PATHS.get(module.__name__)) is not None:
             target = import_module(target_path)
             vars(module).update({name: value for name, value in vars(target).items() if not name.startswith("__")})
             vars(module).update(_former_names(module.__name__, target))

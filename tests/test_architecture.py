@@ -18,8 +18,8 @@ PACKAGES = {"raftpay": ROOT / "raftpay", "raftpay_cli": ROOT / "cli" / "raftpay_
 
 # The packages and top-level modules of each layer, lowest first. "raftpay" is the package's own __init__.py.
 LAYERS = [
-    "errors log addresses zstd times lease_clock atomic_file indicators former_paths native",
-    "environment",
+    "errors log addresses zstd times lease_clock atomic_file indicators former_pickles native",
+    "environment former_paths",
     "ledger storage wire config",
     "money history protocol",
     "raft client",

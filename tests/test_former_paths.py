@@ -27,7 +27,7 @@ OFFERED = {
 }
 
 
-@pytest.mark.parametrize("path", [path for path, target in FORMER_PATHS.items() if target])
+@pytest.mark.parametrize("path", FORMER_PATHS)
 def test_a_former_path_offers_its_names(path):
     module = import_module(path)
 

@@ -3,8 +3,8 @@
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate
-from typing import Final, Generic, Self, TypeVar, overload
+from itertools import accumulate, pairwise
+from typing import Any, Final, Generic, Self, TypeVar, overload
 
 from msgspec import Struct
 
@@ -82,6 +82,10 @@ class ResultTable(Generic[ResultKind]):
         self.ok: Final = bytes(int(member) for member in self.members if member.is_ok)
         self.refusal: Final = re.compile(b"[^%b]" % re.escape(self.ok))
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Build the table anew, because one that an earlier release pickled has fewer results and attributes."""
+        ResultTable.__init__(self, type(state["members"][0]))
+
     def refusal_of(self, number: int) -> ResultKind | None:
         """Return the result with this number, or None if the number is 0 (success) or unknown to this release."""
         return self.members[number] if 0 < number < len(self.members) else None
@@ -116,6 +120,17 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
             self.numbers = b"".join(numbers for _, numbers in parts)
             self._starts = [0, *accumulate(len(numbers) for _, numbers in parts)]
         self.are_ok: Final = not self.numbers.lstrip(table.ok)
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        """Load a pickle. That of an earlier release lacks some slots, and the first release had others."""
+        slots = state[1]
+        if "_timestamps" in slots:
+            numbers = slots["_numbers"]
+            parts = [numbers[start:end] for start, end in pairwise([*slots["_starts"], len(numbers)])]
+            slots = {"_table": slots["_table"], "_parts": list(zip(slots["_timestamps"], parts, strict=True))}
+        Outcomes.__init__(self, slots["_table"], slots["_parts"])
+        for name, value in slots.items():
+            setattr(self, name, value)
 
     @property
     def _make(self) -> Callable[[ResultKind, int, ResultKind | None], Outcome[ResultKind]]:

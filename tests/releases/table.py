@@ -4,6 +4,8 @@ Their source is kept in sources/, so that the tests need no git history. It runs
 libraries of the present environment. To add a release, add a row to RELEASES and run
 
     git archive COMMIT raftpay cli | xz -9e > tests/releases/sources/COMMIT.tar.xz
+
+Then record its pickles, as tests/record_pickles.py says.
 """
 
 import json
