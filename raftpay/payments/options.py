@@ -1,4 +1,4 @@
-"""Defines the options of `raftpay pay` and `raftpay account load`, and a fallback clock for checking dates."""
+"""Defines the options of `raftpay pay` and `raftpay account load`, and the clocks by which dates are checked."""
 
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -9,6 +9,7 @@ from typing import Final, Self
 
 from raftpay import money
 from raftpay.errors import ConfigError
+from raftpay.former_pickles import loads_older_pickles
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.money.units import Units, check_agree
 from raftpay.payments.layout import Layout
@@ -28,6 +29,7 @@ class Noun(StrEnum):
     ACCOUNTS = "accounts"
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class PayOptions:
     """Says which file to send to the ledger, to which cluster, and how."""
@@ -119,3 +121,14 @@ class PayOptions:
 def machine_clock() -> LedgerClock:
     """Return this machine's time and zone, to validate a file while no node answers. Paying never relies on it."""
     return LedgerClock(time.time_ns(), time.localtime().tm_gmtoff // 60)
+
+
+def due_clock(clock: LedgerClock) -> LedgerClock:
+    """Return the ledger's `clock` in the zone whose dates decide whether a payment is due.
+
+    That is the zone of the ledger's days. Until the ledger has one, a day has begun once it has in UTC or on this
+    machine. The time is the ledger's in both cases.
+    """
+    if clock.has_offset:
+        return clock
+    return LedgerClock(clock.time, max(0, time.localtime(clock.time // 10**9).tm_gmtoff // 60))

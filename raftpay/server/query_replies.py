@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raftpay.errors import CursorLost, NotCommitted, TooLargeError
 from raftpay.ledger import AccountRecord, Ledger, Page, TransactionRecord, TransferRecord
 from raftpay.ledger.change_feed import LedgerPosition
-from raftpay.ledger.days import Calendar, date_of
+from raftpay.ledger.days import OFFSET_SETTING, Calendar, date_of
 from raftpay.ledger.query.history import ROWS_PER_SLICE
 from raftpay.ledger.query.report_queries import end_of_cursor
 from raftpay.ledger.reports import PeriodLock, ValueQuery
@@ -31,6 +31,7 @@ from raftpay.protocol import (
     BalancesRequest,
     HistoryRequest,
     HoldsRequest,
+    LedgerClock,
     Request,
     TransfersRequest,
     ValueDatesRequest,
@@ -141,6 +142,10 @@ def value_transfers(ledger: Ledger, lineage: int, query: ValueQuery) -> Slices[P
     end = end_of_cursor(query.cursor) if query.cursor else _position(ledger, lineage, query.position)[0].row
     _check_reached(ledger, LedgerPosition(end, 0))
     return ledger.queries.value_transfers(query, end)
+
+
+def ledger_clock(ledger: Ledger, now_ns: int) -> LedgerClock:
+    return LedgerClock(now_ns, Calendar.of(ledger.settings).offset_minutes, OFFSET_SETTING in ledger.settings)
 
 
 def period_lock(ledger: Ledger) -> PeriodLock:

@@ -309,7 +309,7 @@ class Service:
 
     def _clock(self, call: Call, request: ReadRequest) -> None:
         def answer(ledger: Ledger, *_: object) -> LedgerClock:
-            return LedgerClock(self.group_commit.proposer.now_ns(), query_replies.period_lock(ledger).offset_minutes)
+            return query_replies.ledger_clock(ledger, self.group_commit.proposer.now_ns())
 
         self._submit_query(answer, call, request, is_heavy=False)
 

@@ -20,12 +20,12 @@ from raftpay.ledger import LOCAL_CALLER, TIME_MAX, Ledger, Results
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.records import TransactionResults
 from raftpay.ledger.slices import run_slices
-from raftpay.protocol import LedgerClock, Operation, Operations, Role, Welcome
+from raftpay.protocol import Operation, Operations, Role, Welcome
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.server.calls import INVALID, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
 from raftpay.server.ledger_actions import ActionRequest, check_action
 from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
-from raftpay.server.query_replies import period_lock, strip_lineage
+from raftpay.server.query_replies import ledger_clock, strip_lineage
 from raftpay.server.requests import CheckedRequest, build_command, with_caller
 from raftpay.server.write_replies import find_receipts, transaction_ids
 from raftpay.wire.loop_thread import real_lock
@@ -110,7 +110,7 @@ class InMemoryLedger:
         elif operation in (Operations.changes, Operations.packed_changes):
             self._query(call, changes_page, request, None)
         elif operation is Operations.clock:
-            call.answer(LedgerClock(self._now_ns(), period_lock(self._ledger).offset_minutes))
+            call.answer(ledger_clock(self._ledger, self._now_ns()))
         elif operation is Operations.wait_for_backup:
             call.answer(self._command_count)
         elif operation is Operations.greet:

@@ -76,7 +76,7 @@ class ScriptedNode:
         self.are_notes_scripted = False
         # How far the ledger's time is ahead of the clock.
         self.ahead_ns = 0
-        self.offset_minutes = 0
+        self.offset_minutes: int | None = None
         # How many of the next queries for the time are refused.
         self.clock_refusals = 0
         self._late: list[RpcRequest] = []
@@ -188,7 +188,8 @@ class ScriptedNode:
         if self.clock_refusals:
             self.clock_refusals -= 1
             return encode_error(request.message_id, "invalid", "as the script says")
-        return encode_response(request.message_id, LedgerClock(time.time_ns() + self.ahead_ns, self.offset_minutes))
+        clock = LedgerClock(time.time_ns() + self.ahead_ns, self.offset_minutes or 0, self.offset_minutes is not None)
+        return encode_response(request.message_id, clock)
 
     def _fate(self, request: RpcRequest) -> Fate:
         params = bytes(request.params)

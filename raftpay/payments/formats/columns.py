@@ -22,7 +22,7 @@ from raftpay.errors import ConfigError
 from raftpay.money import notation
 from raftpay.payments.formats.csv_reader import TableRow
 from raftpay.payments.forms import AccountForm, Form, PaymentForm, is_metadata_column
-from raftpay.payments.options import Noun, PayOptions, machine_clock
+from raftpay.payments.options import Noun, PayOptions, due_clock, machine_clock
 
 
 def column_key(name: str) -> str:
@@ -416,7 +416,7 @@ def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options
     if not names or options.may_ignore_columns or options.layout.ignore_columns:
         return
     first: dict[int, str] = {}
-    today = (options.clock or machine_clock()).now.date()
+    today = due_clock(options.clock or machine_clock()).now.date()
     for line, cells, _, _ in rows:
         for at, name in names.items():
             cell = "".join(cells[at : at + 1]).strip()

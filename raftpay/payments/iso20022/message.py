@@ -40,6 +40,7 @@ from raftpay.payments.iso20022.xml_parser import (
     MessageParser,
     MessagePart,
 )
+from raftpay.payments.options import due_clock
 from raftpay.protocol import LedgerClock
 
 # The most payments in one message. A payment's number is part of its id, which has room for eight digits.
@@ -115,6 +116,7 @@ class IsoMessage:
         # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
         self.day = ""
         self._now, self._zone = clock.now, clock.zone
+        self._due_zone = due_clock(clock).zone
         self._created = self._now
         self._digest = ""
         # A running hash of the payments, to recognise a resent message. Dates and a pain.001's UETRs are left out.
@@ -312,7 +314,8 @@ class IsoMessage:
         time = values.read_time(fields, path, self._zone)
         if self._created - time > _LATE_MAX and not fields[path].startswith(_AT_ONCE):
             refuse("DT01", fields, path, "a date at most a year before CreDtTm")
-        return fields[path][: values.ID_LENGTH_MAX] if time > self._now else ""
+        is_due = values.read_time(fields, path, self._due_zone) <= self._now
+        return "" if is_due else fields[path][: values.ID_LENGTH_MAX]
 
 
 def _payment_ids(fields: Fields) -> tuple[str, str, str, str]:

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from raftpay import Account, Client
+from raftpay.testing import InMemoryClient
 from raftpay.times import parse_time
 from tests.payments.iso20022.messages import UETRS, pacs008, pain001, statuses
 from tests.payments.iso20022.test_submission import Office
@@ -31,6 +32,19 @@ def office(tmp_path, capsys):
         yield made
 
 
+@pytest.fixture
+def move_machine():
+    """move_machine(hours) puts this process in the zone that is so far ahead of UTC."""
+    with pytest.MonkeyPatch.context() as patch:
+
+        def move(hours):
+            patch.setenv("TZ", f"HERE{-hours:+}")
+            time.tzset()
+
+        yield move
+    time.tzset()
+
+
 def expiring(office, where="header"):
     element, before = EXPIRIES[where]
     text = pacs008(office.payment("E1", uetr=UETRS[0], date="2100-03-31")).decode()
@@ -48,6 +62,35 @@ def test_an_order_is_due_when_its_day_begins_in_the_ledger(office, hours, due, c
     assert office.post(order)[0].xml == office.answer()
     assert office.pay(order, "--check") == 1
     assert f"could be sent {due}" in office.said
+
+
+@pytest.mark.parametrize(("offset_minutes", "machine_hours", "due"), [(None, 12, 3), (None, -13, 2), (0, 12, 2)])
+def test_without_a_day_offset_an_order_is_due_once_its_day_has_begun_in_utc_or_on_this_machine(
+    office, move_machine, offset_minutes, machine_hours, due
+):
+    office.node.offset_minutes = offset_minutes
+    move_machine(machine_hours)
+    order = pain001(*(office.payment(day, date=f"2100-{day}") for day in ("03-30", "03-31", "04-01", "04-02")))
+    table = f"payer,payee,x,pay date\n{office.firm},{office.ann},1.00,2100-04-01\n".encode()
+
+    assert office.pay(order) == 1
+    assert statuses(office.answer())[1:] == ["ACSC"] * due + ["PDNG NARR"] * (4 - due)
+    assert office.post(order)[0].xml == office.answer()
+    assert office.pay(table, "--set=currency=EUR", "--map=amount=x") == (0 if due == 3 else 2)
+
+
+def test_the_zone_of_this_machine_does_not_make_a_payment_expire(office, move_machine):
+    office.node.offset_minutes = None
+    move_machine(12)
+
+    assert office.pay(expiring(office).replace(b"13:00:00Z", b"13:00:00")) == 0
+
+
+def test_the_clock_tells_a_day_offset_of_zero_from_none():
+    with InMemoryClient() as client:
+        assert not client.clock().has_offset
+        client.set_day_offset(0)
+        assert client.clock().has_offset
 
 
 def test_a_table_waits_for_the_pay_day_in_the_ledger(office):
