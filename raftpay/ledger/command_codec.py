@@ -91,11 +91,16 @@ def read_command(payload: bytes, *, is_outline: bool = False) -> "Command | Tran
     With `is_outline` the result may lack the metadata, so it tells which rows the command needs but cannot be applied.
     """
     if not native.IS_COMPILED:
-        return _decoder.decode(memoryview(payload)[1:])
+        return decode_command(payload)
     if compiled := _try_read(payload, is_outline=is_outline):
         return compiled
     raw = _raw_decoder.decode(memoryview(payload)[1:])
     return Command(raw.time, [_with_accounts(one) if isinstance(one, _RawAccounts) else one for one in raw.requests])
+
+
+def decode_command(payload: bytes) -> Command:
+    """Decode the whole command in a log entry into Python objects. Raises like `read_command`."""
+    return _decoder.decode(memoryview(payload)[1:])
 
 
 def _with_accounts(request: _RawAccounts) -> CreateAccounts:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import HistoryMissingError, StorageError
-from raftpay.ledger.command_codec import read_command
+from raftpay.ledger.command_codec import decode_command, read_command
 from raftpay.ledger.slices import DiskJob, HistoryWait, Slices
 from raftpay.ledger.types import Command
 from raftpay.replica.replica import Replica
@@ -38,8 +38,11 @@ _DONE: Final = object()
 
 def command_of(call: Call, request: CheckedRequest) -> "Command | TransferCommand":
     """Return a command with only this request and an arbitrary time, to find out which rows it needs."""
-    signed = replace(with_caller(request, call.caller.recorded_name), encoded_at=None)
-    return read_command(build_command(1, [signed]), is_outline=True)
+    return read_command(_payload_of(call, request), is_outline=True)
+
+
+def _payload_of(call: Call, request: CheckedRequest) -> bytes:
+    return build_command(1, [replace(with_caller(request, call.caller.recorded_name), encoded_at=None)])
 
 
 @dataclass(slots=True, eq=False)
@@ -112,7 +115,7 @@ class HistoryGate:
         """Pass or refuse the first of the writes and return True, or return False if `_advance` is called later."""
         write = writes[0]
         if write.steps is None:
-            write.steps = self._replica.ledger.rehearse(command_of(write.call, write.request))
+            write.steps = self._replica.ledger.rehearse(decode_command(_payload_of(write.call, write.request)))
         try:
             step = next(write.steps, _DONE)
         except HistoryMissingError as error:

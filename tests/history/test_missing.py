@@ -15,7 +15,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.history.summaries import decode_outline, decode_summary, encode_summary
 from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.lab.sim.instrumented_parts import WatchedArchive
-from raftpay.ledger import Ledger
+from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.slices import HistoryWait, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.atomic_files import read_whole, save_durably
@@ -110,20 +110,26 @@ def test_with_missing_segments_a_ledger_answers_as_the_model_does_and_a_rehearsa
     pair, history, prepare = SideBySide(WindowSizes(8, 30)), Forgetful(), Ledger.prepare
     pair.real = Real(pair.sizes, page_limit=3, sealed=history)
 
+    decoded = []
+
     def prepare_after_rehearsal(ledger, command):
+        """Rehearse each request alone, as a leader does before it knows which ones will share a command."""
         history.forget()
-        run_slices(ledger.rehearse(command))
+        for request in decoded[-1].requests:
+            run_slices(ledger.rehearse(Command(1, [request])))
         for step in prepare(ledger, command):
             assert not isinstance(step, HistoryWait), "the leader would have logged a command that stalls"
             yield step
 
     if seed >= 2:
         monkeypatch.setattr(Ledger, "prepare", prepare_after_rehearsal)
-    pair.apply(maker.first_command())
+    decoded.append(maker.first_command())
+    pair.apply(decoded[-1])
     for _ in range(60):
         pair.tell(maker)
         history.forget()
-        pair.apply(maker.command(dice))
+        decoded.append(maker.command(dice))
+        pair.apply(decoded[-1])
         history.forget()
         pair.ask(dice)
         pair.drop(dice)
@@ -133,6 +139,30 @@ def test_with_missing_segments_a_ledger_answers_as_the_model_does_and_a_rehearsa
     check_statements(pair, dice)
 
     assert history.fetched > 50
+
+
+def test_the_capture_of_an_old_adjusted_hold_needs_no_history_whatever_shares_its_command():
+    history = Forgetful()
+    ledger = Ledger(history, sizes=WindowSizes(1, 1))
+
+    def apply(*requests):
+        return [answer.results for answer in ledger.apply(Command(ledger.time + 1, [*requests]))]
+
+    apply(CreateAccounts([Account("ann", "EUR"), Account("bob", "EUR")]))
+    apply(CreateTransfers([Transfer("hold", "ann", "bob", 5, flags=TransferFlag.PENDING)]))
+    apply(CreateTransfers([Transfer("raise", "", "", 9, flags=TransferFlag.ADJUST, target_id="hold")]))
+    for segment in ledger.segments():
+        history.seal(segment.rows())
+        ledger.drop_before(segment.number + 1)
+    for _ in range(3):
+        apply()
+    history.forget()
+    assert "hold" not in ledger.tables.transfers.rows
+    capture = Transfer("the-capture", "", "", None, flags=TransferFlag.POST_PENDING, target_id="hold")
+
+    results = apply(CreateTransfers([capture]), CreateAccounts([Account("cy", "EUR")]))
+
+    assert (results, history.fetched) == ([[0], [0]], 0)
 
 
 def test_a_missing_segment_is_neither_empty_nor_corrupt():

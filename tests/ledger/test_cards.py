@@ -201,7 +201,7 @@ def test_a_capture_and_a_listing_read_no_more_after_many_captures(monkeypatch):
         counts.append(len([id_ for id_ in asked if id_.startswith("h")]))
         asked.clear()
 
-    assert max(counts) == 2
+    assert max(counts) == 1
     assert len(bank.ledger._tables.transfers.rows) < 10
 
 

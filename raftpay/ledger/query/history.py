@@ -7,6 +7,7 @@ ledger.py calls `prefetch` before it applies a command.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
@@ -35,7 +36,15 @@ from raftpay.ledger.system_rows import is_successor, successor_id
 from raftpay.ledger.tables.holds import status_after
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
-from raftpay.ledger.types import AuditEvent, Command, CreateTransactions, CreateTransfers, ReplaySteps, SpendId
+from raftpay.ledger.types import (
+    AuditEvent,
+    Command,
+    CreateTransactions,
+    CreateTransfers,
+    ReplaySteps,
+    SpendId,
+    Transfer,
+)
 
 _ROWS_PER_SLICE: Final = 256
 
@@ -132,6 +141,33 @@ class EmptySealedHistory:
         return None
 
 
+# The ids that a command names: all that may be on disk, the transfers that it reverses, and the transactions that it
+# reverses. The second may omit transfers that are in memory and are not reversals themselves.
+NamedIds = tuple[Sequence[str], Sequence[str], Sequence[str]]
+
+
+@dataclass(slots=True)
+class OldRows:
+    """What applying one command needs from the history on disk."""
+
+    # The rows and refusals whose ids the command names.
+    named: dict[str, LedgerRow | FailedId] = field(default_factory=dict)
+    # By id, the rows among `named`, the `legs`, and the targets of the reversals that the command reverses.
+    rows: dict[str, LedgerRow] = field(default_factory=dict)
+    # The legs of each transaction that the command reverses.
+    legs: dict[str, list[LedgerRow]] = field(default_factory=dict)
+    # The last row of each hold that was adjusted or partly captured, by the hold's id.
+    newest: dict[str, LedgerRow] = field(default_factory=dict)
+    # The status of each hold, by its number.
+    statuses: dict[int, int] = field(default_factory=dict)
+    # For each other row, the total of its refunds below the row number `refunds_end`, or None if there are none.
+    refunds: dict[int, TargetTotals | None] = field(default_factory=dict)
+    refunds_end: int = 0
+    # How much of a row's refunds was itself reversed, and `reversed_refund_changes` from before that was read.
+    reversed_refunds: dict[int, int] = field(default_factory=dict)
+    refund_changes: int = 0
+
+
 class RowHistory:
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
         self._tables = tables
@@ -149,136 +185,173 @@ class RowHistory:
     def sealed(self) -> SealedHistory:
         return self._sealed
 
-    # Lookups by transfer id.
+    # The old rows that a command needs.
 
-    def prefetch(
-        self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()
-    ) -> Slices[None]:
-        """Load the rows on disk that the next command refers to, and discard those loaded for the previous command.
+    def old_rows(self, named: NamedIds) -> Slices[OldRows | None]:
+        """Read all that applying a command needs from disk. Return None if that is certainly nothing.
 
-        `ids` are all ids that the command names. `refunded_ids` are the transfers that it reverses; the caller may omit
-        those that are in memory and are not reversals themselves. `reversed_ids` are the transactions that it reverses,
-        whose legs are loaded too. No command may be applied while this generator is suspended.
+        This is the only function that decides what a command needs. `prefetch` installs its result, `keep_rows` keeps
+        it for later, and a rehearsal discards it. It changes nothing, so commands may be applied while it is suspended,
+        but then its totals and statuses can be out of date.
         """
-        tables, transfers = self._tables, self._tables.transfers
-        if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
-            self._clear_prefetched()
-        transfers.reversed_amounts.trim_reversed_refunds(transfers.firsts[0], self._kept_totals)
-        if candidates := (yield from self.sealed_among(ids)):
-            yield from self._prefetch_named(candidates, reversed_ids)
-        refunded = (
-            (yield from self._prefetch_ancestors(refunded_ids, reversed_ids)) if refunded_ids or reversed_ids else []
-        )
-        if tables.evicts_outcomes and (rows := [*transfers.prefetched.values(), *transfers.prefetched_newest.values()]):
-            yield from self._prefetch_outcomes(rows)
-        amounts = transfers.reversed_amounts
-        for row in refunded:
-            if row not in amounts.reversed_refunds and amounts.of(row):
-                amounts.reversed_refunds[row] = yield from RefundReader(tables, self._sealed).reversed_refunds(row)
+        ids, refunded_ids, reversed_ids = named
+        candidates = yield from self.sealed_among(ids)
+        if not (candidates or refunded_ids or reversed_ids):
+            return None
+        old = OldRows()
+        if candidates:
+            yield from self._read_named(old, candidates, reversed_ids)
+        refunded = yield from self._read_ancestors(old, refunded_ids, reversed_ids)
+        if self._tables.evicts_outcomes:
+            yield from self._read_outcomes(old)
+        amounts = self._tables.transfers.reversed_amounts
+        old.refund_changes = amounts.reversed_refund_changes
+        for row in dict.fromkeys(refunded):
+            on_disk = old.refunds.get(row) or TargetTotals()
+            if row not in amounts.reversed_refunds and (amounts.in_memory(row) or on_disk.amount):
+                old.reversed_refunds[row] = yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
+        return old
 
-    def _prefetch_named(self, candidates: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
-        tables, transfers = self._tables, self._tables.transfers
-        self._prefetched = yield from self._find_candidates(candidates)
-        for id_, found in self._prefetched.items():
-            if isinstance(found, LedgerRow):
-                transfers.prefetched[id_] = found
-            else:
-                tables.failed_ids[id_] = found.refusal
-        for note in filter(None, map(transfers.prefetched.get, dict.fromkeys(reversed_ids))):
+    def _read_named(self, old: OldRows, candidates: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
+        """Read the rows and refusals with these ids, the legs of reversed transactions, and the last rows of holds."""
+        old.named = yield from self._find_candidates(candidates)
+        old.rows = {id_: found for id_, found in old.named.items() if isinstance(found, LedgerRow)}
+        for note in filter(None, map(old.rows.get, dict.fromkeys(reversed_ids))):
             if note.flags == NOTE:
-                legs = yield from self._legs_of(note)
-                transfers.prefetched_legs[note.id] = legs
-                transfers.prefetched.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
-        if tables.uses_cards:
-            named = chain(filter(None, map(transfers.find, candidates)), *transfers.prefetched_legs.values())
-            transfers.prefetched_newest.update((yield from self.last_successors(named)))
+                old.legs[note.id] = yield from self._legs_of(note)
+                self._add_old(old, old.legs[note.id])
+                yield
+        if self._tables.uses_cards:
+            rows = chain(self._rows_among(old, candidates), *old.legs.values())
+            old.newest = yield from self.last_successors(rows)
 
-    def _prefetch_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
-        """If the command reverses a reversal, load that reversal's target from disk, then its target, and so on.
+    def _read_ancestors(
+        self, old: OldRows, refunded_ids: Sequence[str], reversed_ids: Sequence[str]
+    ) -> Slices[list[int]]:
+        """If the command reverses a reversal, read that reversal's target, then its target, and so on.
 
         Returns the numbers of the rows on disk whose net refunded amount the command may change.
         """
-        transfers, old = self._tables.transfers, list[int]()
-        level = list(filter(None, map(transfers.find, dict.fromkeys(refunded_ids))))
-        for named in filter(None, map(transfers.find, dict.fromkeys(reversed_ids))):
-            level += transfers.legs_of(named) if named.flags == NOTE else []
+        transfers = self._tables.transfers
+        refunded: list[int] = []
+        level = self._rows_among(old, refunded_ids)
+        for note in self._rows_among(old, reversed_ids):
+            if note.flags == NOTE:
+                level += old.legs[note.id] if note.id in old.legs else transfers.legs_of(note)
         for levels_left in reversed(range(LEVELS_MAX)):
-            old += [one.row for one in level if one.row < transfers.firsts[0]]
+            refunded += [one.row for one in level if one.row < transfers.firsts[0]]
             ids = list(dict.fromkeys(one.target_id for one in level if one.flags & REVERSAL))
             if not ids or not levels_left:
                 break
             yield
             level = list(filter(None, (yield from self.lookup(ids))))
-            transfers.prefetched.update((one.id, one) for one in level if one.id not in transfers.rows)
-        return old
+            self._add_old(old, level)
+        return refunded
 
-    def rehearse(
-        self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()
-    ) -> Slices[None]:
-        """Read what `prefetch` would read for the same arguments, but keep nothing. Commands may be applied meanwhile.
+    def _read_outcomes(self, old: OldRows) -> Slices[None]:
+        """Read how each of the old holds ended, and how much of each other old row was refunded."""
+        rows = [*old.rows.values(), *old.newest.values()]
+        if not rows:
+            return
+        holds = [row for row in rows if row.flags & PENDING]
+        old.statuses = dict(zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True))
+        paid = [row.row for row in rows if not row.flags & (PENDING | VOID | NOTE)]
+        old.refunds_end = self._tables.transfers.firsts[0]
+        totals = yield from self.targeting(paid, end=old.refunds_end)
+        old.refunds = {row: totals.get(row) for row in paid}
 
-        So the caller learns from the waits that this yields whether a command needs history that the node lacks.
+    def _rows_among(self, old: OldRows, ids: Sequence[str]) -> list[LedgerRow]:
+        """Return the rows with these ids that are in memory or in `old`. Rows prefetched for a command do not count."""
+        transfers = self._tables.transfers
+        rows = (transfers.find(id_) if id_ in transfers.rows else old.rows.get(id_) for id_ in dict.fromkeys(ids))
+        return list(filter(None, rows))
+
+    def _add_old(self, old: OldRows, rows: Sequence[LedgerRow]) -> None:
+        in_memory = self._tables.transfers.rows
+        old.rows.update((row.id, row) for row in rows if row.id not in in_memory)
+
+    def prefetch(self, named: NamedIds) -> Slices[None]:
+        """Put the `old_rows` of the next command into the tables, in place of those of the previous command.
+
+        No command may be applied while this generator is suspended.
+        """
+        tables, transfers = self._tables, self._tables.transfers
+        amounts = transfers.reversed_amounts
+        if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
+            self._clear_prefetched()
+        amounts.trim_reversed_refunds(transfers.firsts[0], self._kept_totals)
+        if (old := (yield from self.old_rows(named))) is None:
+            return
+        self._prefetched = old.named
+        for id_, found in old.named.items():
+            if isinstance(found, FailedId):
+                tables.failed_ids[id_] = found.refusal
+        transfers.prefetched.update(old.rows)
+        transfers.prefetched_legs.update(old.legs)
+        transfers.prefetched_newest.update(old.newest)
+        tables.pendings.prefetched.update(old.statuses)
+        amounts.prefetched.update((row, totals.amount) for row, totals in old.refunds.items() if totals is not None)
+        amounts.reversed_refunds.update(old.reversed_refunds)
+
+    def keep_rows(self, named: NamedIds) -> Slices[None]:
+        """Keep the `old_rows` of a later command, so that its `prefetch` finds them in memory."""
+        if (old := (yield from self.old_rows(named))) is None:
+            return
+        transfers = self._tables.transfers
+        self._kept = {**old.named, **old.rows}
+        self._kept_legs = old.legs
+        self._kept_totals = old.refunds
+        self._kept_end = old.refunds_end
+        for row, amount in old.reversed_refunds.items():
+            transfers.reversed_amounts.cache_reversed_refunds(row, amount, changes=old.refund_changes)
+        # This reads nothing, unless there are holds among the rows, or more rows have left memory meanwhile.
+        rows = [row.row for row in old.rows.values() if not row.flags & (VOID | NOTE)]
+        end = transfers.firsts[0]
+        totals = yield from self.targeting(rows, end=end)
+        self._kept_totals = {row: totals.get(row) for row in rows}
+        self._kept_end = end
+
+    def is_at_hand(self, target_id: str) -> bool:
+        """Return whether a transfer can target this one without its rows on disk.
+
+        That is so if its newest row is in memory, unless that is an old hold which has ended. Such a hold may have been
+        continued in rows that are only on disk.
         """
         transfers = self._tables.transfers
-        ids = yield from self.sealed_among(ids)
-        if not (ids := [*dict.fromkeys([*ids, *refunded_ids, *reversed_ids])]):
-            return
-        named = {row.id: row for row in filter(None, (yield from self.lookup(ids)))}
-        rows, level = [*named.values()], [*filter(None, map(named.get, refunded_ids))]
-        for note in filter(None, map(named.get, dict.fromkeys(reversed_ids))):
-            if note.flags == NOTE:
-                legs = yield from self._legs_of(note)
-                rows, level = rows + legs, level + legs
-        rows += (yield from self.last_successors(rows)).values()
-        refunded = list[LedgerRow]()
-        for _ in range(LEVELS_MAX):
-            refunded += level
-            if not (targets := [*dict.fromkeys(one.target_id for one in level if one.flags & REVERSAL)]):
-                break
-            level = [*filter(None, (yield from self.lookup(targets)))]
-        old = [row for row in (*rows, *refunded) if row.row < transfers.firsts[0]]
-        yield from self.statuses([row for row in old if row.flags & PENDING])
-        reversals = yield from self.targeting([row.row for row in old if not row.flags & (PENDING | VOID | NOTE)])
-        for row in dict.fromkeys(one.row for one in refunded if one.row in reversals):
-            if row not in transfers.reversed_amounts.reversed_refunds:
-                yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
+        row = transfers.newest.get(target_id)
+        if row is None and (row := transfers.rows.get(target_id)) is None:
+            return False
+        return row >= transfers.firsts[0] or self._tables.pendings.is_open(transfers.ledger_row(row).link)
+
+    def ids_named_by(self, command: Command) -> NamedIds:
+        """Return the ids that `old_rows` begins with.
+
+        A command names just what its requests name alone. Compiled code (`ids_to_prefetch`) names a part of the same.
+        """
+        events = transfers_in(command.requests)
+        targets = [id_ for id_ in map(_target_id_of, events) if id_ and not self.is_at_hand(id_)]
+        steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
+        replayed = [step.request for step in steps]
+        events += (of_steps := transfers_in(replayed))
+        targets += map(_target_id_of, of_steps)
+        ids = [*map(_id_of, events), *targets]
+        reversed_ids: list[str] = []
+        for request in (*command.requests, *replayed):
+            if isinstance(request, SpendId):
+                ids.append(request.id)
+            for transaction in request.events if isinstance(request, CreateTransactions) else ():
+                ids += ids_named_by_transaction(transaction)
+                reversed_ids += filter(None, [transaction.reverses])
+        ids += [audit_id(step.time) for step in steps if isinstance(step.request, AuditEvent)]
+        return list(filter(None, ids)), [event.target_id for event in events if event.flags & REVERSAL], reversed_ids
+
+    # Lookups by transfer id.
 
     def sealed_among(self, ids: Sequence[str]) -> Slices[list[str]]:
         """Return those of the ids that may belong to rows or refusals that have left memory."""
         kept = [id_ for id_ in ids if id_ in self._kept] if self._kept else []
         others = [id_ for id_ in ids if id_ not in self._kept] if kept else ids
         return kept + (yield from self._sealed.may_contain(others, segments=self._tables.transfers.base_segment))
-
-    def keep_rows(self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[None]:
-        """Do what `rehearse` does, but keep the named rows and the legs of reversed transactions for later reads."""
-        self._kept |= yield from self._find_dropped(ids)
-        for note in map(self._kept.get, dict.fromkeys(reversed_ids)):
-            if isinstance(note, LedgerRow) and note.flags == NOTE:
-                self._kept_legs[note.id] = yield from self._legs_of(note)
-                yield
-        kept = chain(self._kept.values(), *self._kept_legs.values())
-        rows = [*{one.row: None for one in kept if isinstance(one, LedgerRow) and not one.flags & (VOID | NOTE)}]
-        yield from self._keep_totals(rows)
-        yield from self._keep_reversed_refunds(refunded_ids, reversed_ids)
-        yield from self.rehearse(ids, refunded_ids, reversed_ids)
-        # The totals are out of date if more rows have left memory meanwhile. Otherwise this reads nothing.
-        yield from self._keep_totals(rows)
-
-    def _keep_totals(self, rows: Sequence[int]) -> Slices[None]:
-        end = self._tables.transfers.blocks[0].first
-        totals = yield from self.targeting(rows, end=end)
-        self._kept_totals, self._kept_end = {row: totals.get(row) for row in rows}, end
-
-    def _keep_reversed_refunds(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[None]:
-        """Cache how much of their earlier refunds was reversed, for the kept rows that the command refunds."""
-        amounts = self._tables.transfers.reversed_amounts
-        legs = (self._kept_legs.get(id_, ()) for id_ in dict.fromkeys(reversed_ids))
-        refunded = chain(map(self._kept.get, refunded_ids), *legs)
-        for row in [one.row for one in refunded if isinstance(one, LedgerRow) and not one.flags & PENDING]:
-            if row not in amounts.reversed_refunds and (self._kept_totals.get(row) or amounts.in_memory(row)):
-                changes = amounts.reversed_refund_changes
-                amount = yield from RefundReader(self._tables, self._sealed).reversed_refunds(row)
-                amounts.cache_reversed_refunds(row, amount, changes=changes)
 
     def forget_kept_rows(self) -> None:
         self._kept, self._kept_legs, self._kept_totals = {}, {}, {}
@@ -298,16 +371,6 @@ class RowHistory:
         transfers.reversed_amounts.prefetched.clear()
         tables.pendings.prefetched.clear()
         self._prefetched = {}
-
-    def _prefetch_outcomes(self, rows: Sequence[LedgerRow]) -> Slices[None]:
-        """Load from disk how each hold among these rows ended, and how much of each other row was refunded."""
-        tables, holds = self._tables, [row for row in rows if row.flags & PENDING]
-        tables.pendings.prefetched.update(
-            zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True)
-        )
-        paid = [row.row for row in rows if not row.flags & (PENDING | VOID | NOTE)]
-        for row, reversals in (yield from self.targeting(paid)).items():
-            tables.transfers.reversed_amounts.prefetched[row] = reversals.amount
 
     def statuses(self, holds: Sequence[LedgerRow]) -> Slices[list[int]]:
         """Return the status that each hold had when this generator started."""
@@ -532,28 +595,12 @@ class RowHistory:
         return (yield from self._sealed.last_account_row(account, last=base, time=time))
 
 
-def ids_named_by(command: Command) -> Sequence[str]:
-    """Return every transfer or transaction id that the command creates or targets."""
-    steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
-    requests = [*command.requests, *(step.request for step in steps)]
-    others = [request.id for request in requests if isinstance(request, SpendId)]
-    others += [audit_id(step.time) for step in steps if isinstance(step.request, AuditEvent)]
-    batches = [request.events for request in requests if isinstance(request, CreateTransfers)]
-    events = list(chain.from_iterable(batches))
-    transactions = (request.events for request in requests if isinstance(request, CreateTransactions))
-    of_transactions = chain.from_iterable(map(ids_named_by_transaction, chain.from_iterable(transactions)))
-    return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions, others)))
-
-
-def ids_reversed_by(command: Command) -> tuple[list[str], list[str]]:
-    """Return the ids of the transfers, and those of the transactions, that the command reverses."""
-    steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
-    events = [event for step in steps for event in step.transfers]
-    transactions = list[str]()
-    for request in command.requests:
+def transfers_in(requests: Sequence[object]) -> list[Transfer]:
+    """Return the transfers of these requests, and the legs of their transactions."""
+    events: list[Transfer] = []
+    for request in requests:
         if isinstance(request, CreateTransfers):
             events += request.events
         elif isinstance(request, CreateTransactions):
             events += [leg for transaction in request.events for leg in transaction.legs]
-            transactions += [transaction.reverses for transaction in request.events if transaction.reverses]
-    return [event.target_id for event in events if event.flags & REVERSAL], transactions
+    return events

@@ -49,15 +49,14 @@ def leg_id(transaction_id: str, index: int) -> str:
 
 
 def ids_named_by(transaction: Transaction) -> Iterator[str]:
-    """Yield every id that applying the transaction may look up. Some of the ids may be empty strings.
+    """Yield the ids that applying the transaction may look up, apart from those in its legs. Some may be empty strings.
 
     For a reversal, the default ids of all LEGS_MAX possible legs are included, because its legs are not known yet.
     """
-    if not is_id(transaction.id):
-        return
     yield from (transaction.id, transaction.reverses)
     for index, leg in enumerate(transaction.legs):
-        yield from (leg.id or leg_id(transaction.id, index), leg.target_id)
+        if not leg.id:
+            yield leg_id(transaction.id, index)
     if transaction.reverses:
         yield from (leg_id(transaction.id, index) for index in range(LEGS_MAX))
 
