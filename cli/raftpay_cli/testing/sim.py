@@ -55,6 +55,9 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option("--only", callback=_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none.")
 @click.option("--no-spares", is_flag=True, help="Never add a spare to the cluster, as a quarter of the seeds do.")
 @click.option("--synchronous", is_flag=True, help="Give every run a synchronous backup.")
+@click.option(
+    "--no-lasting-faults", is_flag=True, help="Skip the phase in which faults last and a majority must go on."
+)
 @click.option("--trace", is_flag=True, help="Print every event of the run to stderr.")
 @pass_settings
 def sim(
@@ -70,6 +73,7 @@ def sim(
     only: tuple[int, ...] | None,
     no_spares: bool,
     synchronous: bool,
+    no_lasting_faults: bool,
     trace: bool,
 ) -> int:
     """Simulate a cluster under faults, from a seed.
@@ -81,7 +85,16 @@ def sim(
     is simulated.
     """
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
-    like = SimPlan(first, int(nodes), requests, faults, only, spares=not no_spares, is_synchronous=synchronous)
+    like = SimPlan(
+        first,
+        int(nodes),
+        requests,
+        faults,
+        only,
+        spares=not no_spares,
+        is_synchronous=synchronous,
+        has_lasting_faults=not no_lasting_faults,
+    )
     if seconds is not None:
         tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
     elif seeds > 1:

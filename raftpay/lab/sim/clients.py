@@ -76,7 +76,9 @@ class ClientProcess:
         sockets: Sockets,
         client_history: ClientHistory,
         trace: SimTrace,
+        silence_s_max: float = SILENCE_S_MAX,
     ) -> None:
+        self._silence_s_max = silence_s_max
         self.rng, self.client_history, self._trace = rng, client_history, trace
         self.nodes, self._address, self._sockets = nodes, address, sockets
         self._transfers = TRANSFER_EVENTS
@@ -88,7 +90,7 @@ class ClientProcess:
 
     def _start(self) -> None:
         self.loop = ConnectedLoop(self._sockets, self._address, rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing calls the rest of a loop
-        self.client = AsyncClient(self.nodes, silence_s_max=SILENCE_S_MAX)
+        self.client = AsyncClient(self.nodes, silence_s_max=self._silence_s_max)
         # A seeded router makes the client choose the same nodes in every run of a seed.
         self.client._router = Router(self.nodes, self.rng)
         self.client.transfer_creation.kind = self._transfers
@@ -97,9 +99,12 @@ class ClientProcess:
 
     def restart(self) -> None:
         """Kill the process and start a new one, whose client knows nothing of the requests sent before."""
+        self.stop()
+        self._start()
+
+    def stop(self) -> None:
         self.loop.die()
         self._sockets.end(self.loop.host)
-        self._start()
 
     def moment(self, at_s: float) -> "asyncio.Future[None]":
         """Return a future that completes at the simulated time `at_s`."""

@@ -49,13 +49,13 @@ class SimCluster:
         self._voters_count = len(world.names) - len(world.layout.spares)
         if world.layout.spares:
             world.invariants.on_change = self._check_change
-        membership_changer = MembershipChanger(world.schedule, self.members, world.invariants, self._voters_count)
+        self.membership_changer = MembershipChanger(world.schedule, self.members, world.invariants, self._voters_count)
         self.faults = FaultInjector(
             world.schedule,
             world.network,
             self.members,
             world.invariants.trace,
-            membership_changer=membership_changer,
+            membership_changer=self.membership_changer,
             on_restart=self._start,
         )
 
@@ -219,6 +219,7 @@ def restored_cluster(
         names,
         first.settings,
         site,
+        history_supply=first.history_supply,
     )
     cluster = SimCluster(own, rng)
     members = {

@@ -101,6 +101,8 @@ class SimStandby:
         # How many segments of history the successor's restore has left in the backup.
         self.missing_at_start = 0
         self._programs: list[ClientProcess] = []
+        # If true, the primary comes back only when `come_back` is called, and not soon after the takeover.
+        self.keeps_primary_away = False
         self._begun, self._has_drift = BOOTSTRAPPED, False
         # `_is_wrong` is true while the successor's ledger differs from the primary's and nobody has noticed.
         self._is_wrong, self._is_over, self._is_back = backup.scenario.is_wrong, False, False
@@ -362,9 +364,11 @@ class SimStandby:
                     raise
                 await asyncio.sleep(RETRY_S)
         self._trace.note("took over", self.epoch)
-        self._schedule.after(self._rng.uniform(*BACK_S), self._come_back)
+        if not self.keeps_primary_away:
+            self._schedule.after(self._rng.uniform(*BACK_S), self.come_back)
 
-    def _come_back(self) -> None:
+    def come_back(self) -> None:
+        """Start the old primary again, and reconnect it to the backup store a little later."""
         self._first.switch_on()
         self._schedule.after(self._rng.uniform(*BACK_S), self._reconnect)
 

@@ -89,6 +89,8 @@ class RaftInvariants:
     bootstrap_config: Members | None = None
     # The leader of each term.
     leaders: dict[int, str] = field(default_factory=dict)
+    # The simulated time of the latest election.
+    elected_s: float = 0.0
     # Maps (voter, its incarnation, term) to the candidate that got the vote.
     votes: dict[tuple[str, int, int], str] = field(default_factory=dict)
     # Maps (candidate, term) to the nodes, with their incarnations, that granted it a pre-vote.
@@ -392,6 +394,7 @@ class RaftInvariants:
     def _elected(self, process: CheckedProcess, term: int) -> None:
         """Check that a new leader won a majority, is alone in its term, and has all commits (Raft paper 5.2, 5.4)."""
         self.counts.elections += 1
+        self.elected_s = self.trace.now_s()
         voters = {name: member for name, member in process.raft.members.items() if member.is_voter}
         if process.hard_state.voted_for == process.name:  # The only voter sends no message that would show its vote.
             self._vote(process, term, process.name)

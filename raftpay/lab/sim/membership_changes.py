@@ -5,7 +5,7 @@ membership that some node uses or could come to use. Faults stay within this lim
 """
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from raftpay.errors import RaftError, StorageError
 from raftpay.lab.sim.invariants import RaftInvariants
@@ -46,9 +46,16 @@ class MembershipChanger:
 
     def may_lose(self, name: str) -> bool:
         """Return whether a majority of intact disks would remain if this node's disk were lost now as well."""
+        return self._keeps_majority({name}, lambda members: len(voters(members)))
+
+    def may_do_without(self, names: set[str]) -> bool:
+        """Return whether the other nodes are a majority for ever, however many learners get their votes meanwhile."""
+        return self._keeps_majority(names, lambda members: sum(_may_vote(member) for member in members.values()))
+
+    def _keeps_majority(self, names: set[str], size_of: Callable[[Members], int]) -> bool:
         self.remounted -= {member.name for member in self._members if _is_led(member)}
         unsound = {member.name for member in self._members if not member.is_sound or member.lacks_history}
-        unsound |= self.remounted | {name}
+        unsound |= self.remounted | names
         known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
         if not any(known.values()):
             return False
@@ -59,7 +66,7 @@ class MembershipChanger:
         # Lose no disk while a member has yet to learn any membership, because it will soon count towards majorities.
         is_joining = any(not known.get(other, [{}]) for members in possible for other in members)
         return not is_joining and all(
-            len(self.invariants.sound_voters(members, unsound)) > _voters(members) // 2 for members in possible
+            len(self.invariants.sound_voters(members, unsound)) > size_of(members) // 2 for members in possible
         )
 
     def is_settled(self, name: str) -> bool:
@@ -155,5 +162,5 @@ def _is_led(member: SimNode) -> bool:
     return member.process is not None and member.process.is_open and member.process.raft.leader is not None
 
 
-def _voters(members: Members) -> int:
-    return len([member for member in members.values() if member.is_voter])
+def _may_vote(member: Member) -> bool:
+    return member.is_voter or not member.is_spare or bool(member.replaces)

@@ -29,7 +29,7 @@ from raftpay.lab.sim.linearizability import RequestHistory, record_requests
 from raftpay.lab.sim.message_checks import CHECKED_MESSAGES, MessageChecker, TimingChecker
 from raftpay.lab.sim.network import Network, SimLinks
 from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine, WatchedReplica
-from raftpay.lab.sim.partial_history import WatchedFetcher
+from raftpay.lab.sim.partial_history import HistorySupply, WatchedFetcher
 from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.lab.sim.runtime import SimScheduler, SimSteps, SimSyncs, ThreadHost
 from raftpay.lab.sim.scrub_checks import WatchedScrubbing
@@ -79,6 +79,7 @@ class SimWorld:
     settings: SimSettings
     site: BackupSite
     layout: SpareLayout = field(default_factory=SpareLayout)
+    history_supply: HistorySupply = field(default_factory=HistorySupply)
     nodes: list["SimNode"] = field(default_factory=list)
 
 
@@ -194,6 +195,7 @@ class SimNode:
                 invariants=invariants,
                 rng=random.Random(f"{self.name} {self.starts} {self.world.schedule.now_s}"),
                 make_leader=partial(self._ask_to_lead, process),
+                supply=self.world.history_supply,
             ),
         )
 
@@ -285,7 +287,7 @@ class SimNode:
             waits = process.replica.jobs.count + process.node.service.reads._scheduler.interruption_count
             return process.replica.ledger.time, process.raft.applied_index, waits
 
-        config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
+        config = cluster_config([*world.names, self.name], world.settings, site.backup, site.standby)
         environment = site.route.environment(self._host(process), self.name, site.knock)
         environment = replace(
             environment, lease_clock=partial(LeaseClock, process.loop.boot_clock_ns, self._wall_clock_ns)

@@ -7,6 +7,7 @@ The usual audit then compares every answer with that of a ledger that has all ro
 
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from raftpay.history.archive import Archive
@@ -22,6 +23,21 @@ _DELAY_S: Final = (0.2, 1.5)
 _URGENT_DELAY_S: Final = (0.0, 0.6)
 
 
+@dataclass(slots=True)
+class HistorySupply:
+    """Says whether the nodes of a run get the segments that they lack."""
+
+    # If true, a node gets only those that a request or an entry waits for.
+    is_on_demand: bool = False
+    is_stopped: bool = False
+
+    def resume(self) -> None:
+        self.is_on_demand = self.is_stopped = False
+
+    def withholds(self, *, is_urgent: bool) -> bool:
+        return self.is_stopped or (self.is_on_demand and not is_urgent)
+
+
 class WatchedFetcher(HistoryFetcher):
     """A fetcher that is slow, and counts its waits. `make_leader` asks the leader to hand over to this node."""
 
@@ -34,8 +50,10 @@ class WatchedFetcher(HistoryFetcher):
         invariants: RaftInvariants,
         rng: random.Random,
         make_leader: Callable[[], object],
+        supply: HistorySupply,
     ) -> None:
         super().__init__(archive, raft, background)
+        self._supply = supply
         self._invariants, self._rng, self._make_leader = invariants, rng, make_leader
         self._should_lead = rng.random() < 0.5
         self._has_voted = False
@@ -56,6 +74,8 @@ class WatchedFetcher(HistoryFetcher):
         while self._loop.time() < end_s:
             self._note_vote()
             await pause(0.1)
+        if self._supply.withholds(is_urgent=is_urgent or number in self._wanted):
+            return False
         return await super()._fetch(number, is_urgent=is_urgent)
 
     def _note_vote(self) -> None:

@@ -64,15 +64,15 @@ def peer_address(name: str) -> str:
 
 
 def cluster_config(
-    names: Iterable[str], commit: CommitConfig, backup: BackupConfig | None, standby: StandbyConfig | None
+    names: Iterable[str], settings: "SimSettings", backup: BackupConfig | None, standby: StandbyConfig | None
 ) -> ClusterConfig:
     """Build the part of the cluster configuration that `Node` reads. `SimSettings` holds all other options."""
     return ClusterConfig(
         path=Path("/sim/cluster.toml"),
         cluster_id=CLUSTER,
         nodes={name: NodeConfig(name, peer_address(name), client_address(name), Path("/sim", name)) for name in names},
-        limits=LIMITS,
-        commit=commit,
+        limits=settings.limits,
+        commit=settings.commit,
         backup=backup,
         standby=standby,
     )
@@ -89,6 +89,7 @@ class SimSettings:
     replica: ReplicaOptions
     # The commit options. Their limit on commands in flight varies, so a cut-off leader logs one stale entry or many.
     commit: CommitConfig
+    limits: LimitsConfig = LIMITS
 
     @classmethod
     def draw(
@@ -109,6 +110,10 @@ class SimSettings:
         """Return these settings with segments of history so short that a run has several before its failover."""
         sizes = structs.replace(SEALED_EARLY, first_number=self.replica.sizes.first_number)
         return replace(self, replica=replace(self.replica, sizes=sizes))
+
+    def with_usual_request_timeout(self) -> Self:
+        """Return these settings with the product's default timeout, which a payment needs if the target is slow."""
+        return replace(self, limits=replace(self.limits, request_timeout_s=LimitsConfig().request_timeout_s))
 
     def with_long_log(self) -> Self:
         """Return these settings with a log so long that no entry is compacted away before it is backed up."""

@@ -1,8 +1,10 @@
 """Runs one simulation: builds a cluster, clients and faults from one seed, runs them, and checks the result.
 
-The faults stop once FAULTS_MIN_S has passed and the clients are done, or at FAULTS_MAX_S. Then all open requests must
-be answered, and one more write must succeed, within RECOVERY_S (liveness). Finally the nodes' ledgers are compared, and
-the history of requests is audited.
+A run has these phases:
+1. Random faults strike until FAULTS_MIN_S has passed and the clients are done, or until FAULTS_MAX_S.
+2. A majority is healthy, but other faults last. The cluster must make progress all the same (progress_checks.py).
+3. No fault is left. All open requests must be answered, and one more write must succeed, within RECOVERY_S.
+4. The nodes' ledgers are compared, and the history of requests is audited.
 """
 
 import gc
@@ -23,10 +25,12 @@ from raftpay.lab.sim.failover import SimStandby
 from raftpay.lab.sim.fault_plan import Fault, draw_fault_plan, draw_refills
 from raftpay.lab.sim.faults import KINDS
 from raftpay.lab.sim.invariants import RaftInvariants
+from raftpay.lab.sim.lasting_faults import LastingFaults
 from raftpay.lab.sim.linearizability import RequestHistory
 from raftpay.lab.sim.message_checks import MessageChecker
 from raftpay.lab.sim.network import Network
 from raftpay.lab.sim.node import SimWorld, leader_of
+from raftpay.lab.sim.progress_checks import ProgressChecker
 from raftpay.lab.sim.request_generators import AdminGenerator
 from raftpay.lab.sim.runtime import SimScheduler
 from raftpay.lab.sim.settings import SEALED, SimSettings, SpareLayout, client_address, first_number, group_accounts
@@ -68,6 +72,9 @@ class SimPlan:
     may_use_cards: bool = True
     # If true, the run always has a backup, and that backup is synchronous.
     is_synchronous: bool = False
+    # Whether the run has the phase with lasting faults. They are drawn from the seed, unless a test gives `lasting`.
+    has_lasting_faults: bool = False
+    lasting: LastingFaults | None = None
 
     def command(self) -> str:
         """Return the `raftpay sim` command line that reproduces this run."""
@@ -80,6 +87,8 @@ class SimPlan:
             parts.append("--no-spares")
         if self.is_synchronous:
             parts.append("--synchronous")
+        if not self.has_lasting_faults:
+            parts.append("--no-lasting-faults")
         return " ".join(parts)
 
 
@@ -131,6 +140,10 @@ class Simulation:
         scenario = run.scenario or draw_scenario(run.seed, is_synchronous=run.is_synchronous)
         if scenario is not None and scenario.is_lazy:
             settings = settings.with_short_segments()
+        self.lasting = run.lasting or (LastingFaults.draw(run.seed, scenario) if run.has_lasting_faults else None)
+        self.progress: ProgressChecker | None = None
+        if self.lasting is not None and self.lasting.target_latency_s:
+            settings = settings.with_usual_request_timeout()
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)
         self.backup = SimBackup(run.seed, scenario, self.schedule, self.invariants, settings.replica.sizes)
@@ -152,6 +165,9 @@ class Simulation:
         self.cluster = SimCluster(world, rng, later=f"n{len(names) + 1}" if "membership" in run.kinds else "")
         self.members, self.faults = self.cluster.members, self.cluster.faults
         self.standby = SimStandby(run.seed, self.cluster, self.backup, number=len(names) + 2)
+        if self.lasting is not None:
+            world.history_supply.is_on_demand = self.lasting.withholds_history
+            self.standby.keeps_primary_away = True
         self.trials = RestoreTrial(run.seed, self.cluster, self.backup, number=len(names) + 2)
         self.backup_health = BackupHealthChecker(run.seed, self.cluster, self.backup, wait=self._wait, pay=self._pay)
         self.workload = Workload(
@@ -195,6 +211,9 @@ class Simulation:
         if self.backup.scenario.is_armed:
             self._pass_time(UNATTENDED_S_MAX, lambda: self.standby.unattended.is_over)
         self.workload.close()
+        self._stop_faults()
+        if self.lasting is not None:
+            self._endure(self.lasting)
         self._recover()
         self._fill_all_disks()
         self._go_on()
@@ -266,12 +285,37 @@ class Simulation:
 
     # ---- the phases after the faults have stopped
 
-    def _recover(self) -> None:
-        """Stop the faults. Check that all requests are answered, all nodes catch up, and a new write succeeds."""
+    def _stop_faults(self) -> None:
         self.faults.stop()
         self.standby.stop_faults()
         self.backup.stop_faults()
         self.backup_health.stop_faults()
+
+    def _endure(self, lasting: LastingFaults) -> None:
+        """Wait for the run's takeover, if it has one. Then check that the ledger's cluster endures lasting faults."""
+        standby, within_s = self.standby, RECOVERY_S + self.standby.waits_s
+
+        def has_taken_over() -> bool:
+            return not standby.is_used or standby.epoch is not None
+
+        self._pass_time(self.schedule.now_s + within_s, has_taken_over)
+        if not has_taken_over():
+            raise self.trace.violated("liveness", f"no takeover {within_s:g} s after the last fault{standby.states()}")
+        cluster = standby.cluster or self.cluster
+        # A node must have noticed that its disk is an old copy, before it can count as healthy or as lost.
+        self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: not (self.faults.is_busy or cluster.faults.is_busy))
+        if standby.is_used and lasting.is_old_site_silent:
+            self.cluster.switch_off()
+        elif standby.is_used:
+            self.cluster.switch_on()
+        addresses = [*map(client_address, self.cluster.world.names), *standby.addresses]
+        self.progress = ProgressChecker(self.plan.seed, lasting, cluster, addresses, self._pass_time)
+        self.progress.check()
+        if standby.is_used:
+            standby.come_back()
+
+    def _recover(self) -> None:
+        """Check that all requests are answered, all nodes catch up, and a new write succeeds."""
         self.stopped_s = self.schedule.now_s
         end_s = self.stopped_s + RECOVERY_S + self.standby.waits_s
         self._pass_time(end_s, lambda: self.workload.is_done)
