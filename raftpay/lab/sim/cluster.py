@@ -47,6 +47,7 @@ class SimCluster:
         for member in self.members:
             member.on_end = partial(self._ended, member)
         self._voters_count = len(world.names) - len(world.layout.spares)
+        world.invariants.cluster_size = self._voters_count
         if world.layout.spares:
             world.invariants.on_change = self._check_change
         self.membership_changer = MembershipChanger(world.schedule, self.members, world.invariants, self._voters_count)

@@ -13,7 +13,7 @@ from raftpay.lab.sim.instrumented_parts import WatchedJournal
 from raftpay.lab.sim.synchronous_checks import SynchronousChecker
 from raftpay.lab.sim.trace import RunCounts, SimTrace
 from raftpay.ledger.records import Results
-from raftpay.raft.configurations import BOOTSTRAP_INDEX, Members, decode_members
+from raftpay.raft.configurations import BOOTSTRAP_INDEX, Members, decode_members, voters
 from raftpay.raft.log import MEMBERS, NO_OP, holds_entry
 from raftpay.raft.messages import (
     AppendEntries,
@@ -85,6 +85,8 @@ class RaftInvariants:
     # The committed entries by index. Index 1 is left out, because the Raft library (PySyncObj) creates it itself.
     committed: dict[int, CommittedEntry] = field(default_factory=dict)
     commit_max: int = 1
+    # The number of nodes that the cluster began with, without spares. No operator of a run makes it smaller.
+    cluster_size: int = 0
     # The membership that every node must start with.
     bootstrap_config: Members | None = None
     # The leader of each term.
@@ -187,8 +189,8 @@ class RaftInvariants:
     def _check_pre_vote(self, process: CheckedProcess, term: int) -> None:
         """Check that a candidate won the pre-vote (Raft thesis 9.6), or was handed leadership (thesis 3.10)."""
         granted = self.grants.get((process.name, term), set()) | {(process.name, process.hard_state.incarnation)}
-        voters = [(name, member.incarnation) for name, member in process.raft.members.items() if member.is_voter]
-        if len(granted.intersection(voters)) <= len(voters) // 2 and (process.name, term) not in self.successors:
+        voting = [(name, member.incarnation) for name, member in process.raft.members.items() if member.is_voter]
+        if len(granted.intersection(voting)) <= len(voting) // 2 and (process.name, term) not in self.successors:
             raise self.trace.violated(
                 "a majority grants the pre-vote",
                 f"{process.name} stands in term {term}, granted by {sorted(granted)} only",
@@ -395,11 +397,11 @@ class RaftInvariants:
         """Check that a new leader won a majority, is alone in its term, and has all commits (Raft paper 5.2, 5.4)."""
         self.counts.elections += 1
         self.elected_s = self.trace.now_s()
-        voters = {name: member for name, member in process.raft.members.items() if member.is_voter}
+        voting = {name: member for name, member in process.raft.members.items() if member.is_voter}
         if process.hard_state.voted_for == process.name:  # The only voter sends no message that would show its vote.
             self._vote(process, term, process.name)
-        votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voters.items()}
-        if list(votes.values()).count(process.name) <= len(voters) // 2:
+        votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voting.items()}
+        if list(votes.values()).count(process.name) <= len(voting) // 2:
             raise self.trace.violated("election by a majority", f"{process.name} leads in term {term} by {votes}")
         known = self.leaders.setdefault(term, process.name)
         if known != process.name:
@@ -431,21 +433,32 @@ class RaftInvariants:
             term, self.entries[index, term][0], journal.term_at(process.raft.commit_index)
         )
         self.commit_max = index
-        members = process.raft.members
-        holders = [
-            name
-            for name, member in members.items()
-            if member.is_voter
-            and any(
+        self._check_copies(process, index, term)
+
+    def _check_copies(self, process: CheckedProcess, index: int, term: int) -> None:
+        """Check that a committed entry is on the disks of a majority of the voters, and of the whole cluster."""
+
+        def is_in(journals: list[WatchedJournal]) -> bool:
+            return any(
                 journal.held_index >= index and (index < journal.first_index or journal.term_at(index) == term)
-                for journal in self._journals(name, member.incarnation)
+                for journal in journals
             )
-        ]
-        if len(holders) <= len([name for name, member in members.items() if member.is_voter]) // 2:
+
+        members = process.raft.members
+        what = f"{process.name} commits entry {index} of term {term}, which is on the disks of"
+        voting = [name for name in voters(members) if is_in(self._journals(name, members[name].incarnation))]
+        if len(voting) <= len(voters(members)) // 2:
+            raise self.trace.violated("commit only what a majority has fsynced", f"{what} {voting} only")
+        holders = [name for name in members if name in voting or is_in(self._all_journals(name))]
+        if len(holders) <= self.cluster_size // 2:
             raise self.trace.violated(
-                "commit only what a majority has fsynced",
-                f"{process.name} commits entry {index} of term {term}, which is on the disks of {holders} only",
+                "a majority of the members has each commit", f"{what} {holders} only, of {self.cluster_size}"
             )
+
+    def _all_journals(self, name: str) -> list[WatchedJournal]:
+        """Return the journals on all disks that a node has had. It may have lost one since it acknowledged an entry."""
+        lost = [journal for (owner, _), journal in self.lost.items() if owner == name]
+        return [self.journals[name], *lost] if name in self.journals else lost
 
     def _journals(self, name: str, incarnation: int) -> list[WatchedJournal]:
         """Return the journals on the node's disk with the id `incarnation`, even if that disk was lost or replaced."""
