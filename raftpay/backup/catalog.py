@@ -30,6 +30,7 @@ from msgspec import Struct
 
 from raftpay.backup.stores.bucket import PAGE_NAMES as PAGE_NAMES
 from raftpay.backup.stores.store import ObjectStore
+from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.raft.log import REGULAR
 from raftpay.storage.journal import Entry, Journal
@@ -153,7 +154,7 @@ class BackupLog:
         is_enough = bool(new) and not gaps(new, index)
         if is_enough and is_chained:
             return new
-        old = self._unchained_around(index, _OVERLAP_MAX if is_enough else index)
+        old = self._unchained_around(index, _OVERLAP_MAX if is_enough else _BLOCK_ENTRIES_MAX)
         return sort_blocks([*new, *islice((block for block in old if block.last >= index), limit)])
 
     def between(self, index: int, last: int) -> list[LogBlock]:
@@ -174,7 +175,7 @@ class BackupLog:
 
     def _unchained_around(self, index: int, distance_max: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks, starting early enough to include a block that contains entry `index`."""
-        if self._store.list(self._unchained, limit=1):
+        if self._store.list(self._unchained, after=f"{max(0, index - distance_max):020d}", limit=1):
             for start in _backwards(index, _LOOK_BACK_MIN):
                 blocks = self.unchained(start)
                 first = next(blocks, None)
@@ -187,11 +188,9 @@ class BackupLog:
     def head(self, near: int) -> LogBlock | None:
         """Return the backup's last log block, or None. The search is fastest if it ends close to the index `near`."""
         for start in _backwards(near, 0):
-            blocks = chain(self.chained(start), self.unchained(start))
+            blocks = chain(*parallel_map(list, [self.chained(start), self.unchained(start)]))
             if (best := max(blocks, key=lambda block: (block.last, block.time_ns), default=None)) is not None:
                 return best
-            if start == near and not any(self._store.list(each, limit=1) for each in (self._chained, self._unchained)):
-                break
         return None
 
     def _names(self, folder: str, after: str, form: re.Pattern[str]) -> Iterator[tuple[re.Match[str], int]]:

@@ -77,6 +77,8 @@ _STUCK_S: Final = 3.0
 # uploads, and `_LEASE_TAKEOVERS` changes of the shipping node, fit into one lease.
 _LEASE_ROUNDS: Final = 8
 _LEASE_TAKEOVERS: Final = 3
+# A leader does not wait for another node's uploads if fewer round trips to the target than this fit into a lease.
+_LEASE_ROUND_TRIPS: Final = 16
 _MARKS_MAX: Final = 128
 _WAIT_STEP_S: Final = 0.01
 
@@ -103,8 +105,9 @@ class LogShipper:
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
         # `is_confirmed` is true once the target's log is known to match this node's log. `fork` describes a mismatch.
-        # The target has every write that was acknowledged before the time `acknowledged_s`, by the lease clock.
-        self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
+        self.is_confirmed = False
+        self.fork = ""
+        self._acknowledged_s = -math.inf
         # The target has the log up to entry `_covered`, in blocks or in a snapshot. It has every entry that this node
         # had applied at the time `_complete_s`.
         self._covered, self._complete_s, self._has_caught_up = 0, self._now_s(), False
@@ -149,6 +152,15 @@ class LogShipper:
     def problem(self) -> str:
         """Return why shipping the log is failing, or "" if it works."""
         return self._worker.problem
+
+    @property
+    def acknowledged_s(self) -> float:
+        """Return a time, by the lease clock, such that the target has every write that was acknowledged before it."""
+        return self._target.lease_now_s() if self._has_released_all() else self._acknowledged_s
+
+    def _has_released_all(self) -> bool:
+        """Return whether this node leads, and a synchronous backup has stored everything that it has applied."""
+        return self._raft.is_ready and self._raft.gate.passed_index >= self._raft.applied_index
 
     @property
     def info(self) -> ShippingInfo:
@@ -198,7 +210,9 @@ class LogShipper:
         if self._wanted and self._may_hide_gap:
             return True
         has_more = self._progress.next <= self._raft.applied_index
-        return has_more and (self._target.replica.machine.epoch.successor != 0 or self._is_urgent())
+        return has_more and (
+            self._target.replica.machine.epoch.successor != 0 or self._is_urgent() or self._is_lease_tight()
+        )
 
     def _is_urgent(self) -> bool:
         return self._covered < self._wanted or self._has_no_lease()
@@ -206,6 +220,11 @@ class LogShipper:
     def _has_no_lease(self) -> bool:
         is_over = self._lease_s < math.inf and self._target.lease_now_s() >= self.acknowledged_s + self._lease_s
         return is_over and self._raft.is_ready
+
+    def _is_lease_tight(self) -> bool:
+        """Return whether the target is so slow that this leader keeps its lease only if it ships the log itself."""
+        is_slow = _LEASE_ROUND_TRIPS * self._target.round_trip_s > self._lease_s
+        return is_slow and self._raft.is_ready and not self._target.replica.machine.synchronous_term
 
     async def _round(self) -> None:
         if not self._target.is_used:
@@ -217,6 +236,7 @@ class LogShipper:
         now_s, is_leader = self._now_s(), self._raft.is_ready
         self._led_s = math.inf if self._raft.leader is None else min(self._led_s, now_s)
         is_current = is_leader or now_s - self._led_s > _STUCK_S
+        self._acknowledged_s = self.acknowledged_s  # Keep it, in case the synchronous backup ends.
         self._marks.append(_Mark(applied, now_s, self._target.lease_now_s(), is_leader, is_current))
         try:
             if self.is_confirmed or await self._try_confirm():
@@ -239,8 +259,11 @@ class LogShipper:
             place = len(self._raft.members)
         timeout_s = 0.0 if self._is_urgent() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
         has_gap = self._covered < progress.next - 1
+        is_tight = place > 0 and self._is_lease_tight()
         if place == 0:
             must_look, self._is_standing_in = self._is_stale or has_gap, False
+        elif is_tight:
+            must_look = self._is_stale or has_gap
         else:
             is_eager = (
                 self._is_standing_in
@@ -253,6 +276,7 @@ class LogShipper:
                 self._is_standing_in = False
             if place and progress.next <= applied and self._overdue_s(progress.next - 1) >= timeout_s:
                 self._is_standing_in = True
+        self._is_standing_in |= is_tight
         if place and not self._is_standing_in:
             self._is_stale, progress.since_s = True, None
             return
@@ -270,7 +294,7 @@ class LogShipper:
             mark = self._marks.pop(0)
             self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
             if mark.is_leader:
-                self.acknowledged_s = mark.lease_time_s
+                self._acknowledged_s = max(self._acknowledged_s, mark.lease_time_s)
 
     async def _try_confirm(self) -> bool:
         """Check that the target's log matches this node's log. Returns False while the node is behind the target.

@@ -7,35 +7,47 @@ The leader releases an entry for applying (raft/release_gate.py) when both of th
    successor records itself before it reads the log, so either it finds the entry or the listing shows the successor. No
    clock is involved.
 
+That listing also renews the lease (failover/fence.py), so that a released entry can be acknowledged.
+
 The entries go into small blocks in the log's `.tail` folder (catalog.py). Once they are applied, log_shipper.py ships
 them again in far fewer blocks. After any failure, and in each new term, this module first lists what the target has.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+import math
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from raftpay.backup.catalog import LogBlock, contiguous_blocks, link_at, links_agree
 from raftpay.backup.log_shipper import LogShipper
+from raftpay.backup.takeover_records import Promises
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import fork_message
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.log import log_line
+from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
 
 # At most this many log blocks are uploaded at once.
 BLOCKS_IN_FLIGHT_MAX: Final = 4
 _RETRY_S: Final = 0.2
+# An entry waits for a free worker, its upload and a listing. Each worker is busy for two round trips.
+_ROUND_TRIPS: Final = 4
 
 
 class _NoSnapshotError(StorageError):
     def __init__(self) -> None:
         super().__init__("the target has no snapshot yet from which the log could be restored. One is on its way")
+
+
+class _ForkError(StorageError):
+    def __init__(self, index: int) -> None:
+        super().__init__(fork_message(index))
 
 
 @dataclass(slots=True)
@@ -46,7 +58,7 @@ class _Session:
     mode_term: int
     # The index of the next entry to upload, or 0 until the target has been listed.
     next: int = 0
-    # The entries up to this index are safely in the target, so they can be applied.
+    # The entries up to this index are in the target, so the next listing without a successor releases them.
     safe_index: int = 0
     # Maps the first to the last index of each log block that was stored while an earlier upload was still running.
     early: dict[int, int] = field(default_factory=dict)
@@ -67,6 +79,14 @@ class TailShipper:
         self._retry_s = 0.0
         # Why the last upload failed, or "" if it succeeded.
         self.problem = ""
+        # True if that is because the target's log is not this cluster's, which no waiting can cure.
+        self.has_found_fork = False
+        # When the latest listing began that showed the lease and no successor, by the lease clock.
+        self.looked_s = -math.inf
+
+    @property
+    def usual_wait_s(self) -> float:
+        return _ROUND_TRIPS * self._target.round_trip_s
 
     async def stop(self) -> None:
         self._retry_s, self._session = float("inf"), None
@@ -121,6 +141,7 @@ class TailShipper:
             if not self.problem:
                 log_line(logger, logging.WARNING, "payments wait for the backup target", error=str(error))
             self.problem = str(error)
+            self.has_found_fork = isinstance(error, _ForkError)
             if session is self._session:
                 self._session, self._retry_s = None, self._now_s() + _RETRY_S
             if isinstance(error, _NoSnapshotError):
@@ -138,14 +159,14 @@ class TailShipper:
 
     async def _survey(self, worker: StoreWorker, session: _Session) -> None:
         journal = self._replica.journal
-        head = await worker.run(partial(self._find_head, self._raft.commit_index))
-        if head is not None and self._is_current(session):
-            self._check_is_own(head)
-            # Some node has applied the entries up to `head`, because ordinary blocks contain only applied entries. Let
-            # this node apply them too: after a restart, it cannot repair the target until it has.
-            self._raft.gate.note_applied_elsewhere(head.last)
-        start, blocks = await worker.run(self._list)
-        is_safe = await worker.run(partial(self._may_release, session))
+        try:
+            start, blocks = await worker.run(self._list)
+        except _NoSnapshotError:
+            self._admit_applied(session, await worker.run(partial(self._find_head, self._raft.commit_index)))
+            raise
+        ordinary = [block for block in blocks if not block.is_in_tail]
+        head = max(ordinary, key=lambda block: block.last, default=None)
+        self._admit_applied(session, head or await worker.run(partial(self._find_head, start)))
         if not self._is_current(session):
             return
         chain = contiguous_blocks(blocks, start)
@@ -153,19 +174,29 @@ class TailShipper:
             self._check_is_own(block)
         end = chain[-1].last if chain else start
         if end > self._raft.commit_index:
-            raise StorageError(fork_message(end))
+            raise _ForkError(end)
         if end + 1 < journal.first_index:
             raise _NoSnapshotError
         session.next = end + 1
-        if is_safe:
-            self._release(session, first=1, last=end)
+        session.safe_index = end
+        if end == self._raft.commit_index and await self._may_release(worker, session):
+            self._release(session)
         await self._ship_waiting(worker, session)
+
+    def _admit_applied(self, session: _Session, head: LogBlock | None) -> None:
+        """Let this node apply the entries up to the last ordinary block, because those contain only applied entries.
+
+        After a restart, the node cannot repair the target until it has applied them.
+        """
+        if head is not None and self._is_current(session):
+            self._check_is_own(head)
+            self._raft.gate.note_applied_elsewhere(head.last)
 
     def _check_is_own(self, block: LogBlock) -> None:
         """Raise StorageError if the block does not match this node's log, for example after a start from old disks."""
         journal = self._replica.journal
         if block.last > self._raft.commit_index or not links_agree(block.after, link_at(journal, block.last)):
-            raise StorageError(fork_message(block.last))
+            raise _ForkError(block.last)
 
     def _find_head(self, near: int) -> LogBlock | None:
         return self._target.log().head(near)
@@ -190,24 +221,41 @@ class TailShipper:
                 raise _NoSnapshotError
             entries = journal.entries(session.next, self._raft.commit_index, bytes_max=READ_BYTES_MAX)
             session.next = entries[-1].index + 1
-            store = self._target.block_writer(entries, is_tail=True)
             # Upload even after a takeover: the successor can open sooner once it sees this ledger's closing entry.
-            if await worker.run(partial(self._store_and_look, store, session)) and self._is_current(session):
-                self._release(session, first=entries[0].index, last=entries[-1].index)
+            await self._store(worker, entries)
+            if await self._may_release(worker, session):
+                session.early[entries[0].index] = entries[-1].index
+                self._release(session)
 
-    def _store_and_look(self, store: Callable[[], LogBlock], session: _Session) -> bool:
-        store()
-        return self._may_release(session)
+    async def _store(self, worker: StoreWorker, entries: Sequence[Entry]) -> None:
+        await worker.run(self._target.block_writer(entries, is_tail=True))
 
-    def _may_release(self, session: _Session) -> bool:
+    async def _may_release(self, worker: StoreWorker, session: _Session) -> bool:
+        """Look for a successor, and return whether the entries that were stored before this call may be applied."""
+        lease_s = self._target.config.lease_s or math.inf
+        # If the answer comes too late to renew the lease, ask once more. The payments would otherwise end as unknown.
+        for _ in range(2):
+            began_s = self._target.lease_now_s()
+            seen = await worker.run(partial(self._look, session))
+            if seen is None:
+                return False
+            if seen.has_lease(lease_s):
+                self.looked_s = max(self.looked_s, began_s)
+            if self._target.lease_now_s() < began_s + lease_s:
+                break
+        return self._is_current(session)
+
+    def _look(self, session: _Session) -> Promises | None:
+        """Return what one listing shows, or None if it shows a successor."""
         record = self._target.succession()
-        return record.may_release(session.mode_term, record.leader_place(self._target.config.target))
+        seen = record.promises()
+        return seen if record.may_release(seen, session.mode_term, self._target.config.target) else None
 
-    def _release(self, session: _Session, *, first: int, last: int) -> None:
-        session.early[first] = last
+    def _release(self, session: _Session) -> None:
         while session.safe_index + 1 in session.early:
             session.safe_index = session.early.pop(session.safe_index + 1)
         # Clear the error only when more entries can be applied. A listing proves nothing, as it works on a full target.
         if session.safe_index > self._raft.applied_index:
             self.problem = ""
+            self.has_found_fork = False
         self._raft.release(session.safe_index)

@@ -22,10 +22,12 @@ import hashlib
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 from zlib import crc32
 
 from raftpay.backup.stores.store import ObjectStore
+from raftpay.backup.stores.threads import both
 from raftpay.errors import CorruptionError, StorageError
 
 _SUCCESSOR: Final = "heir"
@@ -43,6 +45,11 @@ class Promises:
 
     leases_s: list[float]
     markers: list[str]
+    # True if the same listing shows a successor.
+    has_successor: bool = False
+
+    def has_lease(self, lease_s: float) -> bool:
+        return float(f"{lease_s:g}") in self.leases_s
 
     def is_synchronous(self, term: int, place: str) -> bool:
         """Return whether a marker says that the backup at `place` became synchronous in Raft term `term` (0: never)."""
@@ -55,7 +62,7 @@ def _marker(term: int, place: str) -> str:
 
 def _promises_in(names: Collection[str]) -> Promises:
     leases_s = [float(found[1]) for found in map(_LEASE.fullmatch, names) if found]
-    return Promises(leases_s, [name for name in names if name.startswith(_MARKER)])
+    return Promises(leases_s, [name for name in names if name.startswith(_MARKER)], _SUCCESSOR in names)
 
 
 class SuccessorRecord:
@@ -89,10 +96,13 @@ class SuccessorRecord:
         successor will see the lease.
         """
         lease = f"lease-{lease_s:g}"
-        if lease not in (names := self._store.list(self._folder)):
+        look = partial(both, partial(self._store.list, self._folder), self.successor)
+        names, successor = look()
+        if lease not in names:
             self._store.put_new(f"{self._folder}/{lease}", b"")
-            names = self._store.list(self._folder)
-        successor = self.successor()
+            names, successor = look()
+        if _SUCCESSOR in names and not successor:
+            successor = self.successor()  # It may have been recorded between the two requests.
         if not successor and (_SUCCESSOR in names or lease not in names):
             raise StorageError(f"the backup target gives contradictory answers about {self._folder}")
         return successor
@@ -123,18 +133,17 @@ class SuccessorRecord:
         for place in dict.fromkeys((self.successor_place(url), self.leader_place(url))):
             self._store.put_new(f"{self._folder}/{_marker(term, place)}", b"")
 
-    def may_release(self, term: int, place: str) -> bool:
-        """Return True if no successor is recorded yet, so that any successor will find the entries stored so far.
+    def may_release(self, seen: Promises, term: int, url: str) -> bool:
+        """Return True if the listing `seen` shows no successor, so that any will find the entries stored before it.
 
         The same listing must show the marker of this synchronous backup. If it shows neither, StorageError is raised.
         """
-        names = self._store.list(self._folder)
-        if _SUCCESSOR not in names and not _promises_in(names).is_synchronous(term, place):
+        if not seen.has_successor and not seen.is_synchronous(term, self.leader_place(url)):
             raise StorageError(
                 f"this is not the target in which the backup became synchronous: {self._folder} lacks its marker. "
                 "Correct [backup] in this node's file. If that target is lost, see `raftpay backup synchronous --help`"
             )
-        return _SUCCESSOR not in names
+        return not seen.has_successor
 
 
 def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int) -> list[int]:

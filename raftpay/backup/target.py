@@ -1,8 +1,10 @@
 """Gives a running node access to its backup target. The log shipper, the snapshot shipper and the fence share it."""
 
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from statistics import median_low
 from typing import Final
 
 from raftpay.backup.catalog import BackupLog, LogBlock, link_at
@@ -20,13 +22,14 @@ from raftpay.storage.journal import Entry
 _NOTE: Final = "backup-target"
 # At most this many bytes are read from the journal at once, because the read blocks the event loop.
 READ_BYTES_MAX: Final = 1 << 20
+_ROUND_TRIPS_KEPT: Final = 3
 
 
 class BackupTarget:
     """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    Only `is_used`, `put`, `block_writer` and `lease_now_s` may be used on the event loop. The other methods block on
-    the store, and raise the same errors as `open_backups`.
+    Only `is_used`, `put`, `block_writer`, the clock and the round trip may be used on the event loop. The other methods
+    block on the store, and raise the same errors as `open_backups`.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
@@ -35,6 +38,15 @@ class BackupTarget:
         self._backups: BackupRepository | None = None
         self._may_write = False
         self._identity, self._noting = "", threading.Lock()
+        self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
+
+    @property
+    def round_trip_s(self) -> float:
+        """Return how long the target takes for a request at present. A single slow answer does not change that."""
+        return median_low(self._round_trips_s)
+
+    def note_round_trip(self, took_s: float) -> None:
+        self._round_trips_s.append(took_s)
 
     @property
     def is_used(self) -> bool:

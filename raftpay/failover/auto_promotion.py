@@ -13,7 +13,8 @@ The standby's leader decides to promote when all of these are true:
 1. Every leader of the primary has had a lease, so the primary stops even if it is only cut off.
 2. This node has seen no new log entry for the silence period (at least two leases, by its monotonic clock), and could
    read and write the target all that time. The age of the last block is no evidence, because after an outage of the
-   target even a healthy primary's last block is old.
+   target even a healthy primary's last block is old. Nor has any of the primary's nodes stored a probe
+   (target_probe.py), as they do while their leader is still working its way back to the target.
 3. The ledger has an account. Without one, even a running primary logs nothing.
 4. This standby follows without errors, trusts the same CAs as the primary, and has all its voters up.
 5. No maintenance pause has been in force during the silence.
@@ -44,12 +45,14 @@ from raftpay.backup.catalog import STATES
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.stores.store import ObjectStore, open_store, part_name
+from raftpay.backup.stores.threads import both
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.target import READ_BYTES_MAX
 from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.config import MIB, ClusterConfig
 from raftpay.errors import ClockError, CorruptionError, NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.failover.standby import SilenceTimer, StandbyFollower
+from raftpay.failover.target_probe import recent_probes
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.protocol import ArmStandby
@@ -217,6 +220,8 @@ class AutoPromoter:
         # silence began; unlike the timers, it is not reset when the target fails.
         self._index, self._silent_since_s = 0, math.inf
         self._last_probe_s = -math.inf
+        # The names of the primary's recent probes, as last listed.
+        self._signs_of_life: set[str] = set()
         # Whether a large test write has succeeded since the primary went silent, and the error if the last one failed.
         self._had_space, self._space_problem = False, ""
         self._worker = StoreWorker(replica, environment.threads)
@@ -391,7 +396,7 @@ class AutoPromoter:
             if is_counting:
                 self._silent_since_s = min(self._silent_since_s, began_s)
                 if not has_new_entries or began_s >= self._last_probe_s + _BUSY_PROBE_INTERVAL_S:
-                    await self._worker.run(partial(self._write, _SMALL_PROBE_BYTES))
+                    await self._probe()
                     self._last_probe_s = began_s
                 self._writing.extend(began_s=began_s)
             is_proven = is_counting and await self._confirm_silence()
@@ -403,6 +408,15 @@ class AutoPromoter:
             await self._decide(number, arming)
         if self._is_named(self._arming) and self._arming.evidence:
             await self._finish(open_ledger)
+
+    async def _probe(self) -> None:
+        """Test that the target takes a write, and restart the silence if the primary has made such a test too."""
+        write = partial(self._write, _SMALL_PROBE_BYTES)
+        _, signs = await self._worker.run(partial(both, write, self._list_signs_of_life))
+        if not signs <= self._signs_of_life:
+            self._writing.end()
+            self._silent_since_s = self._now_s()
+        self._signs_of_life = signs
 
     async def _confirm_silence(self) -> bool:
         """Return whether the standby should promote itself now, testing the target's free space first if that is due.
@@ -491,6 +505,10 @@ class AutoPromoter:
         return SuccessorRecord(
             self._following.backups.store, self._cluster_id, self._replica.machine.epoch.origin_id
         ).leases_s()
+
+    def _list_signs_of_life(self) -> set[str]:
+        origin_id = self._replica.machine.epoch.origin_id
+        return set(recent_probes(self._following.backups.store, origin_id, self._clock_ns()))
 
     def _write(self, size_bytes: int) -> None:
         """Test that the target accepts a write of this size.

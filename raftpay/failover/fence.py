@@ -23,6 +23,7 @@ from typing import Final
 from raftpay.backup.catalog import STATES
 from raftpay.backup.environment import REAL_ENVIRONMENT
 from raftpay.backup.log_shipper import LogShipper
+from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import StoreWorker, sleep_unless
@@ -52,7 +53,9 @@ class Fence:
     It runs on the event loop.
     """
 
-    def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
+    def __init__(self, target: BackupTarget, shipping: LogShipper, tail: TailShipper) -> None:
+        self._tail = tail
+        self._round_s = 0.0
         self._target, self._shipping = target, shipping
         self._raft, self._machine = target.replica.raft, target.replica.machine
         self._lease_s = target.config.lease_s
@@ -70,9 +73,11 @@ class Fence:
     def start(self, end: Callable[[int], None]) -> None:
         """Start polling. `end` is called with the successor's bootstrap id, and must close the ledger."""
         interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
-        wait = partial(sleep_unless, interval_s, self._is_awaited)
+        wait = partial(self._rest, interval_s)
         self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), wait))
-        self._worker.begin(self._make_way(interval_s))
+
+    async def _rest(self, interval_s: float) -> None:
+        await sleep_unless(max(0.0, self._round_s + interval_s - self._now_s()), self._is_awaited)
 
     async def stop(self) -> None:
         await self._worker.stop()
@@ -109,7 +114,7 @@ class Fence:
         await self._worker.run(look)
 
     def _lease_end_s(self, lease_s: float) -> float:
-        return min(self._looked_s, self._shipping.acknowledged_s) + lease_s
+        return min(max(self._looked_s, self._tail.looked_s), self._shipping.acknowledged_s) + lease_s
 
     def _is_look_recent(self) -> bool:
         return self._lease_now_s() < self._looked_s + (self._lease_s or _FRESH_S)
@@ -150,6 +155,10 @@ class Fence:
             "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
         )
 
+    @property
+    def waits_for_target(self) -> bool:
+        return not self.is_over and not self._shipping.fork and bool(self.refusal)
+
     def _leads(self) -> bool:
         return self._raft.role == "leader" and self._machine.epoch.is_open
 
@@ -168,6 +177,7 @@ class Fence:
         return self._is_due() and (self._term != self._raft.term or is_overdue)
 
     async def _round(self, end: Callable[[int], None]) -> None:
+        self._round_s = self._now_s()
         if self._is_due():
             await self._watch(end)
         if self._lease_s and self._target.is_used and self._machine.epoch.is_open and self._has_unfenced_peer():
@@ -200,19 +210,10 @@ class Fence:
             raise
         finally:
             self._looking_s = math.inf
+        self._target.note_round_trip(self._now_s() - started_s)
         self._looked_s, self.is_over = lease_start_s if self._lease_s else self._lease_now_s(), self._successor != 0
         if self._successor:
             log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._successor:x}")
-
-    async def _make_way(self, interval_s: float) -> None:
-        """Give up leadership while this node cannot reach the target, because another node may still reach it.
-
-        This runs as a separate task, because a poll may hang.
-        """
-        while True:
-            await pause(interval_s)
-            if self._leads() and not self.is_over and not self._shipping.fork and self.refusal:
-                self._raft.cannot_serve("the backup target is out of reach")
 
 
 # A failed `withdraw_lease` is retried at this interval, long before any standby would promote itself.

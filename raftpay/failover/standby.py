@@ -39,6 +39,8 @@ from raftpay.replica.replica import Replica
 from raftpay.storage.background import pause
 from raftpay.storage.journal import Entry
 
+# Checks of a working target follow each other within this time. It is well below the shortest failover timeout.
+_USUAL_GAP_S: Final = 2.0
 GAP_S: Final = 5.0
 # A gap this long between two checks always resets `SilenceTimer`. It allows for six S3 requests of four seconds each.
 SLOW_GAP_S: Final = 30.0
@@ -51,7 +53,7 @@ class SilenceTimer:
     is no evidence of silence, because the target may have hung or this machine may have been frozen. But a target that
     is always slow must not prevent a promotion forever. So:
 
-    1. The count restarts after a gap of GAP_S between two successful checks.
+    1. The count restarts after a gap of _USUAL_GAP_S between two successful checks.
     2. From then on, gaps of up to twice that gap are tolerated, but never a gap of SLOW_GAP_S.
     3. No gap adds more than GAP_S to the count, because a slow target delays the primary's log too.
 
@@ -63,7 +65,7 @@ class SilenceTimer:
         self._counted_s = self._counted_until_s = 0.0
         # The time at which the latest check ended, by the lease clock.
         self._checked_s = -math.inf
-        self._gap_limit_s = GAP_S
+        self._gap_limit_s = _USUAL_GAP_S
         self._was_too_slow = False
 
     @property
@@ -84,7 +86,7 @@ class SilenceTimer:
             self._counted_until_s = began_s
         else:
             self._counted_s, self._counted_until_s = 0.0, now_s
-        self._gap_limit_s = min(SLOW_GAP_S, max(self._gap_limit_s, 2 * gap_s)) if gap_s < SLOW_GAP_S else GAP_S
+        self._gap_limit_s = min(SLOW_GAP_S, max(self._gap_limit_s, 2 * gap_s)) if gap_s < SLOW_GAP_S else _USUAL_GAP_S
         self._checked_s, self._was_too_slow = self._lease_now_s(), now_s - began_s >= SLOW_GAP_S
 
     def end(self) -> None:

@@ -7,13 +7,14 @@ has been replaced, lacks history that another node has, or is not a preferred le
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf
 from typing import Final
 
 from raftpay.errors import LeadershipLostError, MembershipError, NotLeaderError
 from raftpay.raft.configurations import voters
 from raftpay.raft.engine import LEADER, Engine
+from raftpay.raft.messages import HealthStats, TargetAccess
 from raftpay.raft.node_health import BULK_BYTES_S, SLOW_LINKS, HealthMonitor, HealthSurvey, StepAsidePolicy
 from raftpay.raft.state_machine import RETRY_S
 from raftpay.raft.timing import now
@@ -44,7 +45,42 @@ _LACKING_MAX: Final = 16
 # A handover's timeout allows this many round trips: for the last entries, a new measurement, and the election.
 _ROUND_TRIPS: Final = 3
 
+# A peer does better with the backup target if it passes this many probes in a row while the leader passes none. After
+# an outage that all nodes shared, the leader's probe may hang for a few seconds longer than another node's.
+_PROBES_AHEAD: Final = 4
+
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
+
+
+class TargetComparison:
+    """Finds the peers that can use the backup target while this leader cannot."""
+
+    def __init__(self) -> None:
+        # How many probes this node and each peer had passed when this leader was last free of doubt, and how many
+        # seconds ago that was.
+        self._own_count = 0
+        self._counts: dict[str, int] = {}
+        self._doubted_s = 0
+
+    def better_peers(self, own: TargetAccess, peers: Mapping[str, HealthStats]) -> list[str]:
+        """Return the peers that have shown that they do better. Call it once a second."""
+        counts = {name: health.target.passed_count for name, health in peers.items() if health.target is not None}
+        has_passed = own.passed_count > 0 and (own.passed_count != self._own_count or not own.is_in_doubt)
+        self._own_count = own.passed_count
+        if has_passed or not own.is_awaited:
+            self._counts = counts
+            self._doubted_s = 0
+            return []
+        self._doubted_s += 1
+        self._counts = {name: min(count, self._counts.get(name, count)) for name, count in counts.items()}
+        better = [name for name, count in counts.items() if count - self._counts[name] >= _PROBES_AHEAD]
+        # A peer of 0.5.0 does not probe. It can only be tried, after the others have had time to show what they can do.
+        untested = [name for name, health in peers.items() if health.target is None and health.has_seen_target]
+        return better or (untested if self._doubted_s > 2 * _PROBES_AHEAD else [])
+
+
+def _has_lost_target(health: HealthStats) -> bool:
+    return health.target is not None and health.target.is_in_doubt and not health.target.passed_count
 
 
 class Handover:
@@ -67,6 +103,7 @@ class Handover:
         self.on_step_aside: list[Callable[[], None]] = []
         # The members that should not lead, according to the latest health check in this term.
         self._unfit: list[str] = []
+        self._target_comparison = TargetComparison()
         # The time since which the cluster has been healthy. It is set to a future time to delay the next handover.
         self._healthy_since_s = now()
         self._task: asyncio.Task[None] | None = None
@@ -150,9 +187,19 @@ class Handover:
 
     def cannot_serve(self, why: str) -> None:
         """Ask another node to lead, because this leader cannot accept writes. `why` is the reason to log."""
+        self._ask_one_with_space(why, self._successors(0))
+
+    def _ask_one_with_space(self, why: str, successors: Sequence[str]) -> None:
         disks = self._engine.full_disks
         if not disks.blocking or disks.has_majority_with_space:
-            self._ask(why, [name for name in self._successors(0) if name not in disks.followers], _CANNOT_SERVE_EVERY_S)
+            self._ask(why, [name for name in successors if name not in disks.followers], _CANNOT_SERVE_EVERY_S)
+
+    def hand_over_if_cut_off_from_target(self) -> None:
+        """Hand over if payments wait for the backup target, and a peer does better with it. Called once a second."""
+        better = self._target_comparison.better_peers(self._health.own.target or TargetAccess(), self._health.peers)
+        if better and self._is_leading:
+            level = [name for name in self._successors(0) if name in better]
+            self._ask_one_with_space("this node cannot use the backup target", level)
 
     def tick(self) -> None:
         """Check whether this leader has a reason to hand over, and start the handover if so."""
@@ -240,7 +287,8 @@ class Handover:
             return
         survey = HealthSurvey(self._health.peers | {name: own}, voters(engine.membership.members))
         sick = [other for other, health in survey.health.items() if health.is_resting or survey.sickness(other)]
-        self._unfit = sick + self._health.silent + sorted(engine.full_disks.followers)
+        cut_off = [other for other, health in survey.health.items() if _has_lost_target(health)]
+        self._unfit = sick + cut_off + self._health.silent + sorted(engine.full_disks.followers)
         is_quiet = own.sent_bytes_s < BULK_BYTES_S
         if (round_trip_s := survey.round_trip_s(name)) < inf:
             engine.timeouts.pinged(round_trip_s, is_quiet=is_quiet)

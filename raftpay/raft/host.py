@@ -6,6 +6,8 @@ have no defaults, so a node cannot run without a host.
 
 from typing import Protocol
 
+from raftpay.raft.messages import TargetAccess
+
 
 class RaftHost(Protocol):
     """Tells Raft about the ledger and its backup. server/raft_host.py implements this."""
@@ -21,6 +23,9 @@ class RaftHost(Protocol):
 
         A leader acknowledges writes only after that check. Return None if the cluster has no backup.
         """
+
+    def target_access(self) -> TargetAccess:
+        """Return whether this leader's payments wait for the backup target, and how this node's probes of it fare."""
 
     def has_peer_seen_target(self, peer: str) -> bool:
         """Return whether the peer has checked the backup target for a takeover. True if the cluster has no backup."""

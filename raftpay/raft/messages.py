@@ -182,6 +182,17 @@ class LinkStats(Struct, frozen=True, array_like=True, gc=False):
     answer_s: Measure
 
 
+class TargetAccess(Struct, frozen=True, array_like=True):
+    """Reports how a node's probes of the backup target fare (failover/target_probe.py)."""
+
+    # True if the node leads, and its payments wait for the target. All nodes probe the target then.
+    is_awaited: bool = False
+    # True from the start of a probe until one has passed.
+    is_in_doubt: bool = False
+    # The number of probes that have passed in a row.
+    passed_count: Count = 0
+
+
 class HealthStats(Struct, frozen=True, array_like=True):
     """Reports how well a node ran in the last second (node_health.py)."""
 
@@ -204,6 +215,8 @@ class HealthStats(Struct, frozen=True, array_like=True):
     is_refusing: bool = False
     # True if the node has checked the backup target for a takeover, as a leader must. None if there is no backup.
     has_seen_target: bool | None = False
+    # None from 0.5.0, which does not probe the target.
+    target: TargetAccess | None = None
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):

@@ -164,6 +164,7 @@ class HealthMonitor:
             is_resting=is_resting,
             is_refusing=self._host.is_refusing_writes(),
             has_seen_target=self._host.has_seen_target(),
+            target=self._host.target_access(),
         )
         self._begin_second()
         for callback in self.on_second:

@@ -63,8 +63,11 @@ class ReleaseGate:
 
     @property
     def read_index(self) -> int:
-        """Return the index that a read must see. It skips entries that are held, because no node has applied those."""
-        return self._state.applied_index if self.is_holding else self._state.commit_index
+        """Return the index that a read must see. It skips unreleased entries, because no node has applied those."""
+        state = self._state
+        if not self._host.needs_release():
+            return state.commit_index
+        return min(state.commit_index, max(state.applied_index, self._open_index))
 
     @property
     def held_s(self) -> float:

@@ -7,7 +7,7 @@ from raftpay.replica.backup_mode import MODE_KEY, SYNCHRONOUS_VERSION
 from raftpay.replica.replica import Replica
 from raftpay.server.protection import Protection
 
-# A leader refuses new writes once an entry has waited this long for the backup target.
+# A leader refuses new writes once an entry has waited for the backup target this much longer than usual.
 _HELD_S_MAX: Final = 2.0
 
 
@@ -44,11 +44,22 @@ class BackupMode:
         return self._is_missing and 0 < self._raft.command_version < SYNCHRONOUS_VERSION
 
     @property
+    def waits_for_target(self) -> bool:
+        return bool(self.refusal) and not (self._tail is not None and self._tail.has_found_fork)
+
+    def _is_stalled(self) -> bool:
+        held_s = self._raft.gate.held_s
+        if held_s <= _HELD_S_MAX or self._raft.role != "leader":
+            return False
+        # A leader that is not ready takes no writes anyway, so it says at once what it waits for.
+        return self._tail is None or not self._raft.is_ready or held_s > _HELD_S_MAX + self._tail.usual_wait_s
+
+    @property
     def refusal(self) -> str:
         """Return why the synchronous backup keeps this leader from taking writes, with advice, or "" if it does not."""
         if self.begin_problem and self.is_beginning:
             return f"the backup is to be synchronous, and payments begin when it is: {self.begin_problem}"
-        if self._raft.gate.held_s <= _HELD_S_MAX or self._raft.role != "leader":
+        if not self._is_stalled():
             return ""
         if self._fence is None or self._tail is None:
             return "the backup is synchronous, but the leader's cluster file has no [backup]. Add it, and restart"

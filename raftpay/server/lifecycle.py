@@ -155,6 +155,12 @@ class Lifecycle:
             return ""
         return (self._fence is not None and self._fence.refusal) or self.mode.refusal or self._host.host_refusal()
 
+    def waits_for_target(self) -> bool:
+        """Return whether this node leads an open ledger, and refuses writes until it reaches the backup target."""
+        if self._raft.role != "leader" or not self._machine.epoch.is_open:
+            return False
+        return self.mode.waits_for_target or (self._fence is not None and self._fence.waits_for_target)
+
     def may_acknowledge(self) -> bool:
         """Return whether a committed write can be acknowledged. It cannot once another cluster may have taken over.
 

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from raftpay.failover.rejoin import NodeRejoin
     from raftpay.failover.standby import StandbyFollower
     from raftpay.failover.takeover import Takeover
+    from raftpay.failover.target_probe import TargetProbe
 
 logger = logging.getLogger("raftpay.node")
 
@@ -102,6 +103,7 @@ class Node:
         self.shipping: LogShipper | None = None
         self.tail: TailShipper | None = None
         self.fence: Fence | None = None
+        self.probe: TargetProbe | None = None
         self.inheriting: Takeover | None = None
         self.following: StandbyFollower | None = None
         self.promoting: AutoPromoter | None = None
@@ -111,11 +113,13 @@ class Node:
         self.sampler: Sampler | None = None
         if config.backup is not None:
             from raftpay.backup import log_shipper, tail_shipper, target  # noqa: PLC0415 - slow to load
-            from raftpay.failover import fence, takeover  # noqa: PLC0415 - slow to load
+            from raftpay.failover import fence, takeover, target_probe  # noqa: PLC0415 - slow to load
 
             place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
             self.shipping, self.inheriting = log_shipper.LogShipper(place, name), takeover.Takeover(place)
-            self.tail, self.fence = tail_shipper.TailShipper(place, self.shipping), fence.Fence(place, self.shipping)
+            self.tail = tail_shipper.TailShipper(place, self.shipping)
+            self.fence = fence.Fence(place, self.shipping, self.tail)
+            self.probe = target_probe.TargetProbe(place, self.shipping, self.fence)
         if config.standby is not None:
             from raftpay.failover import auto_promotion, standby  # noqa: PLC0415
 
@@ -200,9 +204,18 @@ class Node:
     async def take_part(self) -> None:
         """Listen to peers and clients, then start the backup and standby tasks. Raises ConfigError for a busy port."""
         service = self.service
-        host = ServerRaftHost(self.replica, self.fence, self.tail, service.lifecycle, service.group_commit)
+        host = ServerRaftHost(
+            self.replica,
+            self.fence,
+            self.tail,
+            self.probe,
+            lifecycle=service.lifecycle,
+            group_commit=service.group_commit,
+        )
         if self._history_source is not None:
             self._history_source.start()
+        if self.probe is not None:
+            self.probe.start(service.lifecycle.waits_for_target)
         await self.replica.start(host)
         address = self.node_config.client_listen or self.node_config.client
         await self.rpc_server.start(address, self.tls)
@@ -285,7 +298,16 @@ class Node:
         self.service.reads.close()
         self.service.group_commit.abandon()
         await self.rpc_server.stop()
-        tasks = self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.rejoining, self.sampler
+        tasks = (
+            self.shipping,
+            self.promoting,
+            self.following,
+            self.probe,
+            self.fence,
+            self.inheriting,
+            self.rejoining,
+            self.sampler,
+        )
         for task in (self.service.synchronous_backup, self.tail, self._history_source, *tasks):
             if task is not None:
                 await task.stop()

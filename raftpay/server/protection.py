@@ -12,6 +12,7 @@ from raftpay.lease_clock import LeaseClock
 from raftpay.protocol import ArmStandby, FollowingInfo, Predecessor, Rejoin, ShippingInfo
 from raftpay.protocol.recovery import ArmingInfo, RejoinState
 from raftpay.protocol.relays import ClusterLease
+from raftpay.raft.messages import TargetAccess
 
 
 class HostPort(Protocol):
@@ -57,6 +58,10 @@ class FencePort(Protocol):
     def refusal(self) -> str:
         """Why this leader cannot acknowledge writes and what to do. It is "" if it can, or is still checking."""
 
+    @property
+    def waits_for_target(self) -> bool:
+        """Whether this leader refuses writes only until it reaches the backup target."""
+
     async def wait_until_backed_up(self, index: int) -> None:
         """Wait until every successor will find the log up to the applied entry `index`. Raises StorageError."""
 
@@ -64,12 +69,23 @@ class FencePort(Protocol):
 class TailPort(Protocol):
     # Why the last upload to the synchronous backup failed, or "".
     problem: str
+    # True if it failed because the target has another log than this cluster.
+    has_found_fork: bool
+
+    @property
+    def usual_wait_s(self) -> float:
+        """How long an entry waits for the target while that works at its present speed."""
 
     def ship(self) -> None:
         """Start shipping the committed entries that wait for the synchronous backup."""
 
     async def mark_target(self, term: int) -> None:
         """Prepare the target for a synchronous backup that begins in this Raft term. Raises StorageError."""
+
+
+class ProbePort(Protocol):
+    @property
+    def access(self) -> TargetAccess: ...
 
 
 class TakeoverPort(Protocol):

@@ -1,25 +1,29 @@
 """Implements `RaftHost` (raft/host.py), through which Raft gets facts about the ledger and its backup."""
 
+from raftpay.raft.messages import TargetAccess
 from raftpay.replica.automatic_steps import pause_of
 from raftpay.replica.replica import Replica
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.lifecycle import Lifecycle
-from raftpay.server.protection import FencePort, TailPort
+from raftpay.server.protection import FencePort, ProbePort, TailPort
 
 
 class ServerRaftHost:
-    """The `RaftHost` of a running node. `fence` and `tail` are None if the cluster file has no [backup] section."""
+    """The `RaftHost` of a running node. `fence`, `tail` and `probe` are None without a [backup] section."""
 
     def __init__(
         self,
         replica: Replica,
         fence: FencePort | None,
         tail: TailPort | None,
+        probe: ProbePort | None,
+        *,
         lifecycle: Lifecycle,
         group_commit: GroupCommit,
     ) -> None:
         self._replica, self._fence, self._lifecycle, self._group_commit = replica, fence, lifecycle, group_commit
         self._machine, self._tail = replica.machine, tail
+        self._probe = probe
 
     def is_fenced(self) -> bool:
         return self._lifecycle.is_fenced
@@ -29,6 +33,11 @@ class ServerRaftHost:
 
     def has_seen_target(self) -> bool | None:
         return None if self._fence is None else self._fence.has_seen_target
+
+    def target_access(self) -> TargetAccess:
+        if self._probe is None:
+            return TargetAccess(is_awaited=self._lifecycle.waits_for_target())
+        return self._probe.access
 
     def has_peer_seen_target(self, peer: str) -> bool:
         if self._fence is None:

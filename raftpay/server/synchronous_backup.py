@@ -27,8 +27,6 @@ from raftpay.storage.background import pause
 logger = logging.getLogger("raftpay.node")
 
 _RETRY_S: Final = 0.2
-# A new leader tries to reach the backup target for this many seconds before it asks another node to lead.
-_LEADS_S_MIN: Final = 4
 
 
 class SynchronousBackupOperations:
@@ -48,7 +46,6 @@ class SynchronousBackupOperations:
         self._mode, self._group_commit, self._reads = mode, group_commit, reads
         self._fence, self._tail = protection.fence, protection.tail
         self._beginning: asyncio.Task[None] | None = None
-        self._led_s = 0
         # The `wait_for_backup` calls that `_answer_waiting` will handle next, and the task that runs it.
         self._waiting: list[Call] = []
         self._answering: asyncio.Task[None] | None = None
@@ -63,13 +60,10 @@ class SynchronousBackupOperations:
     # ---- the mode
 
     def _on_second(self) -> None:
-        self._led_s = self._led_s + 1 if self._raft.role == "leader" else 0
         if self._tail is not None and self._must_begin() and (self._beginning is None or self._beginning.done()):
             self._beginning = asyncio.create_task(self._begin(self._tail))
         if self._machine.synchronous_term and (why := self._mode.refusal):
             self._group_commit.refuse_queued(LedgerClosedError(f"nothing was written: {why}"))
-            if self._led_s > _LEADS_S_MIN:
-                self._raft.cannot_serve("the backup target does not take this node's entries")
 
     def _must_begin(self) -> bool:
         return self._raft.is_ready and self._mode.is_beginning

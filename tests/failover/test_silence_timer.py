@@ -22,7 +22,8 @@ class Checks:
     ("durations_s", "length_s", "is_too_slow"),
     [
         pytest.param([0] * 10, 9, False, id="quick checks"),
-        pytest.param([3] * 4, 1 + 4 + 4, False, id="slow checks without a gap"),
+        pytest.param([3] * 5, 1 + 4 + 4, False, id="slow checks count once they are usual"),
+        pytest.param([0] * 10 + [2, 0], 1, False, id="a short hang restarts the count"),
         pytest.param([0] * 10 + [6, 0], 1, False, id="a hang restarts the count"),
         pytest.param([12] * 5, 1 + 5 + 5, False, id="very slow checks count in part"),
         pytest.param([0, 6, 0, 6, 0], 1 + 1 + 5, False, id="uneven checks"),

@@ -136,7 +136,12 @@ end:
 #ifndef NO_LOOK_AFTER_STORE
                 (successor == 0 || !IS_RIGHT_TARGET(n)) &&
 #endif
-                SEES_MARKER(n) && token != 0 && token == mode[applied[n]] -> durable[n] = durable[n] | BIT(entry) }
+                SEES_MARKER(n) && token != 0 && token == mode[applied[n]] -> durable[n] = durable[n] | BIT(entry);
+#if !defined(CLOCKS_STOP) && !defined(NO_LOOK_AFTER_STORE)
+                /* The same look renews the lease. The code counts it from the look's start, which is no later. */
+                lease_left[n] = LEASE
+#endif
+                }
             :: skip /* The answer is lost, or the look shows a successor. */
             fi
         :: /* The request is refused, or times out. */

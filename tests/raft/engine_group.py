@@ -23,7 +23,7 @@ from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.raft.engine import LEADER, Engine
 from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
 from raftpay.raft.log import RaftLog, restore_state_machine
-from raftpay.raft.messages import Message
+from raftpay.raft.messages import Message, TargetAccess
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
@@ -70,6 +70,9 @@ class PlainHost:
 
     def has_seen_target(self) -> bool | None:
         return None
+
+    def target_access(self) -> TargetAccess:
+        return TargetAccess()
 
     def has_peer_seen_target(self, peer: str) -> bool:
         return self.peers_have_seen_target

@@ -385,6 +385,10 @@ def part_name(now_ns: int, writer: str) -> str:
     return f"{_PARTS}/{now_ns}-{writer}"
 
 
+def parts_written_by(store: ObjectStore, writer: str, *, since_ns: int) -> list[str]:
+    return [name for name in store.list(_PARTS, after=str(since_ns)) if name.endswith(f"-{writer}")]
+
+
 def abandoned_parts(store: ObjectStore, now_ns: int) -> list[str]:
     """Return the temporary objects that are more than a day old, which killed writers have left behind."""
     parts = filter(None, map(_PART.fullmatch, store.list(_PARTS)))

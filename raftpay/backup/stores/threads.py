@@ -12,6 +12,7 @@ _WAIT_S: Final = 0.1
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+_Other = TypeVar("_Other")
 
 # Any: one such function serves all types of items and results.
 Mapper = Callable[[Callable[[Any], Any], Sequence[Any]], list[Any]]
@@ -63,3 +64,10 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
     if errors:
         raise errors[0]
     return [results[place] for place in range(len(items))]
+
+
+def both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tuple[_Result, _Other]:
+    """Return the results of two calls, which run at the same time."""
+    calls: list[Callable[[], Any]] = [first, second]  # Any: the two results have different types.
+    one, other = parallel_map(lambda call: call(), calls)
+    return one, other

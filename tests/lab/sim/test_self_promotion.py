@@ -12,7 +12,7 @@ from pyrage.x25519 import Identity
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.takeover_records import TrustRecord
-from raftpay.failover import auto_promotion
+from raftpay.failover import auto_promotion, standby
 from raftpay.failover.auto_promotion import ArmingState, AutoPromoter
 from raftpay.failover.standby import SilenceTimer, StandbyFollower
 from raftpay.lab.sim.backup_scenario import (
@@ -225,7 +225,9 @@ def outcome(name):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", CONDITIONS)
-def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(name):
+def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(name, monkeypatch):
+    # A failed check also leaves a gap between two good ones, which must not stand in for the condition under test.
+    monkeypatch.setattr(standby, "_USUAL_GAP_S", standby.GAP_S)
     _, words, *mutations = CONDITIONS[name]
 
     has_decided, said = outcome(name)

@@ -1,17 +1,19 @@
 """Removals: the safeguards by which a synchronous backup loses nothing."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
-from raftpay.backup.catalog import BackupLog, LogBlock
-from raftpay.backup.tail_shipper import TailShipper, _Session
+from raftpay.backup.catalog import BackupLog
+from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.errors import StorageError
 from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay.lab.sim.object_store import StoreCondition
 from raftpay.raft.pysyncobj_state import LEADER
 from raftpay.raft.release_gate import ReleaseGate
 from tests.lab.sim.mutations.mutant import Mutant
-from tests.lab.sim.mutations.operators import Around, Instead, Returns
+from tests.lab.sim.mutations.operators import Around, Returns
 
 _LOST: Final = "a synchronous backup loses nothing"
 
@@ -24,12 +26,9 @@ def admit_on_followers(admits: Callable[[ReleaseGate, int], bool], gate: Release
     return admits(gate, index) or gate._state.role != LEADER
 
 
-def ignore_errors(shipper: TailShipper, store: Callable[[], LogBlock], session: _Session) -> bool:
-    try:
-        store()
-    except Exception:  # noqa: BLE001  this is the fault
-        return True
-    return shipper._may_release(session)
+async def ignore_errors(store: Callable[..., Awaitable[None]], *arguments: object) -> None:
+    with suppress(StorageError):
+        await store(*arguments)
 
 
 MUTANTS: Final = (
@@ -55,7 +54,7 @@ MUTANTS: Final = (
         "synchronous-failed-write",
         "synchronous",
         "a block counts as stored although its request has failed",
-        (Instead(TailShipper._store_and_look, ignore_errors),),
+        (Around(TailShipper._store, ignore_errors),),
         faults=("none",),
         scenario=scenario(ScenarioEnding.PROMOTION, cut=StoreCondition.CONFLICTS),
         violation=_LOST,

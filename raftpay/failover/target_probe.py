@@ -1,0 +1,113 @@
+"""Probes the backup target from every node while the leader's payments wait for it.
+
+A probe does on a small scale what a leader must do: it looks for a successor, and stores an object. It has two uses:
+
+1. The nodes report their results to each other. All run the same probe, so the leader can tell whether another node
+   would do better (raft/handover.py).
+2. The object shows an armed standby that this cluster is alive, although its log stands still (auto_promotion.py).
+   It stays in `parts/`, from where expiry removes it after a day.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.backup.log_shipper import LogShipper
+from raftpay.backup.stores.store import ObjectStore, part_name, parts_written_by
+from raftpay.backup.target import BackupTarget
+from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.errors import StorageError
+from raftpay.failover.fence import Fence
+from raftpay.raft.messages import TargetAccess
+
+_INTERVAL_S: Final = 1.0
+# If payments still wait after this many good probes in a row, access is not the trouble. Probes then become rarer.
+_QUICK_PROBES_MAX: Final = 30
+_RARE_INTERVAL_S: Final = 10.0
+# The object is longer than a network packet, because some broken routes carry only short ones.
+_CONTENT: Final = bytes(4096)
+# A standby looks at the probes of this period, which is also the largest clock error that S3 accepts.
+_RECENT_NS: Final = 900 * 10**9
+
+
+def recent_probes(store: ObjectStore, bootstrap_id: int, now_ns: int) -> list[str]:
+    """Return the names of the objects that this cluster's nodes have lately stored as probes. Raises StorageError."""
+    return parts_written_by(store, f"{bootstrap_id:x}", since_ns=now_ns - _RECENT_NS)
+
+
+class TargetProbe:
+    """Finds out whether this node could take payments as far as the target is concerned. It runs on the event loop."""
+
+    _is_awaited_here: Callable[[], bool]
+
+    def __init__(self, target: BackupTarget, shipping: LogShipper, fence: Fence) -> None:
+        self._target = target
+        self._shipping = shipping
+        self._fence = fence
+        self._raft = target.replica.raft
+        self._machine = target.replica.machine
+        self._now_s = asyncio.get_running_loop().time
+        self._worker = StoreWorker(target.replica, target.environment.threads)
+        self._began_s = 0.0
+        self._passed_count = 0
+        self._is_in_doubt = False
+
+    def start(self, is_awaited: Callable[[], bool]) -> None:
+        """`is_awaited` returns whether this node leads, and its payments wait for the target."""
+        self._is_awaited_here = is_awaited
+        self._worker.begin(self._worker.repeat("cannot use the backup target", self._round, self._rest))
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+
+    @property
+    def access(self) -> TargetAccess:
+        return TargetAccess(self._is_awaited_here(), self._is_in_doubt, self._passed_count)
+
+    def _is_due(self) -> bool:
+        """Return whether to probe. A node goes on after a failure, to show when it is fit to lead again."""
+        if not self._target.is_used or not self._machine.epoch.is_open:
+            return False
+        leader = self._raft.health.peers.get(self._raft.leader or "")
+        is_awaited_there = leader is not None and leader.target is not None and leader.target.is_awaited
+        return self._is_in_doubt or is_awaited_there or self._is_awaited_here()
+
+    async def _rest(self) -> None:
+        was_due = self._is_due()
+        interval_s = _INTERVAL_S if self._passed_count < _QUICK_PROBES_MAX else _RARE_INTERVAL_S
+        await sleep_unless(max(0.0, self._began_s + interval_s - self._now_s()), lambda: self._is_due() != was_due)
+
+    async def _round(self) -> None:
+        self._began_s = self._now_s()
+        if not self._is_due():
+            self._passed_count = 0
+            self._is_in_doubt = False
+            return
+        self._is_in_doubt = True
+        try:
+            has_passed = await self._probe()
+        except StorageError:
+            self._passed_count = 0
+            raise
+        self._passed_count = self._passed_count + 1 if has_passed else 0
+        self._is_in_doubt = not has_passed
+
+    async def _probe(self) -> bool:
+        if self._shipping.fork:
+            return False
+        if not self._target.config.lease_s and not self._machine.synchronous_term:
+            # Such a leader needs nothing more from the target once it has seen it.
+            return self._fence.has_seen_target
+        return await self._worker.run(self._look_and_store)
+
+    def _look_and_store(self) -> bool:
+        target = self._target
+        record = target.succession()
+        if mode_term := self._machine.synchronous_term:
+            is_live = record.may_release(record.promises(), mode_term, target.config.target)
+        else:
+            is_live = not record.watch(target.config.lease_s or 0.0)
+        if is_live:
+            name = part_name(target.environment.clock_ns(), f"{self._raft.bootstrap_id:x}")
+            target.open_to_write().store.put_new(name, _CONTENT)
+        return is_live

@@ -1,0 +1,197 @@
+"""A backup target that is slow or away makes payments slow or stops them, but causes no election and no failover."""
+
+import asyncio
+import itertools
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+
+import pytest
+
+from raftpay.client.core import SILENCE_S_MAX
+from raftpay.config import LimitsConfig
+from raftpay.errors import NotCommitted, OutcomeUnknown
+from raftpay.lab.sim import clients, settings
+from raftpay.lab.sim.cluster import program_for
+from raftpay.lab.sim.node import leader_of
+from raftpay.lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay.ledger import Account
+from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
+from raftpay.raft.timing import clock_replaced
+from raftpay.server.lifecycle import Lifecycle
+from tests.lab.sim.mutations.operators import Around, taken_out
+from tests.lab.sim.test_self_promotion import ARMED, Sites
+
+pytestmark = pytest.mark.usefixtures("simulator")
+
+both_modes = pytest.mark.parametrize("is_synchronous", [True, False], ids=["synchronous", "lease only"])
+
+
+class Primary:
+    """A cluster with a backup, and a client that writes one account after another once it is told to."""
+
+    def __init__(self, run):
+        self.run = run
+        self.route = run.backup.route
+        self.written_s = []
+        self.writer = self.program("127.0.0.3:5")
+
+    def program(self, address):
+        world = self.run.cluster.world
+        self.run.standby._programs.append(program_for(world, address, world.names, self.run._rng))
+        return self.run.standby._programs[-1]
+
+    @property
+    def leader(self):
+        return leader_of(self.run.members)
+
+    @property
+    def term(self):
+        return max(member.process.raft.term for member in self.run.members if member.process)
+
+    def keep_writing(self):
+        async def write():
+            for number in itertools.count():
+                with suppress(NotCommitted, OutcomeUnknown):
+                    await self.writer.client.create_accounts([Account(f"w{number}", "EUR")], deadline_s=10.0)
+                    self.written_s.append(self.run.schedule.now_s)
+                await asyncio.sleep(0.3)
+
+        self.writer.begin(write)
+        assert self.longest_pause_s(6.0) < 5.0
+
+    def longest_pause_s(self, seconds):
+        """Let this much time pass, and return the longest part of it in which no write was acknowledged."""
+        began_s = self.run.schedule.now_s
+        self.run._wait(seconds)
+        assert self.run.trace.violation is None
+        times_s = [began_s, *(one for one in self.written_s if one > began_s), began_s + seconds]
+        return max(later - earlier for earlier, later in itertools.pairwise(times_s))
+
+
+@contextmanager
+def simulated(*, is_synchronous, lease_s):
+    scenario = replace(ARMED, lease_s=lease_s, is_synchronous=is_synchronous)
+    run = Simulation(SimPlan(3, kinds=(), scenario=scenario), links={})
+    with (
+        closing(run),
+        clock_replaced(run.schedule.engine_clock),
+        without_logs_and_gc(),
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        # Use the product's timeouts, because the simulator's are shorter than two slow round trips.
+        patch.setattr(clients, "SILENCE_S_MAX", SILENCE_S_MAX)
+        patch.setattr(settings, "LIMITS", replace(settings.LIMITS, request_timeout_s=LimitsConfig().request_timeout_s))
+        yield run
+
+
+@contextmanager
+def writing(*, is_synchronous=True, lease_s=3.0):
+    with simulated(is_synchronous=is_synchronous, lease_s=lease_s) as run:
+        run.cluster.start()
+        run.cluster.bootstrap()
+        primary = Primary(run)
+        primary.keep_writing()
+        yield primary
+
+
+@both_modes
+@pytest.mark.parametrize(("latency_s", "resumed_s"), [(0.3, 6.0), (1.0, 16.0)])
+def test_payments_go_on_with_a_slow_target_and_resume_after_a_change_of_leader(is_synchronous, latency_s, resumed_s):
+    with writing(is_synchronous=is_synchronous) as primary:
+        term, primary.route.latency_s = primary.term, latency_s
+        primary.run._wait(8.0)
+        assert primary.longest_pause_s(12.0) < 1.0 + 4 * latency_s
+        assert primary.term == term
+
+        primary.leader.end(why="killed")
+
+        assert primary.longest_pause_s(resumed_s + 6.0) < resumed_s
+        assert primary.term == term + 1
+
+
+@both_modes
+@pytest.mark.parametrize("condition", [StoreCondition.AWAY, StoreCondition.CONFLICTS])
+def test_the_leader_stays_while_no_node_can_use_the_target(is_synchronous, condition):
+    with writing(is_synchronous=is_synchronous) as primary:
+        term, primary.route.cuts[EVERYONE] = primary.term, condition
+        assert primary.longest_pause_s(20.0) > 15.0
+
+        primary.route.cuts.clear()
+
+        assert primary.longest_pause_s(8.0) < 5.0
+        assert primary.term == term
+
+
+@pytest.mark.parametrize(
+    ("is_synchronous", "condition"),
+    [(True, StoreCondition.AWAY), (True, StoreCondition.CONFLICTS), (False, StoreCondition.AWAY)],
+)
+def test_a_leader_that_is_cut_off_hands_over_to_the_one_node_that_is_not(is_synchronous, condition):
+    with writing(is_synchronous=is_synchronous) as primary:
+        term, leader = primary.term, primary.leader
+        other, able = (member for member in primary.run.members if member is not leader)
+
+        primary.route.cuts.update({leader.name: condition, other.name: condition})
+
+        assert primary.longest_pause_s(18.0) < 10.0
+        assert primary.leader is able
+        assert primary.term == term + 1
+
+
+def test_reads_go_on_until_the_lease_ends_although_a_payment_waits():
+    with writing(lease_s=20.0) as primary:
+        reader, read_s = primary.program("127.0.0.3:6"), []
+
+        async def read():
+            while True:
+                with suppress(NotCommitted):
+                    await reader.client.lookup_accounts(["w0"], deadline_s=1.0)
+                    read_s.append(primary.run.schedule.now_s - cut_s)
+                await asyncio.sleep(0.5)
+
+        cut_s, primary.route.cuts[EVERYONE] = primary.run.schedule.now_s, StoreCondition.AWAY
+        reader.begin(read)
+        primary.run._wait(24.0)
+
+        assert max(later - earlier for earlier, later in itertools.pairwise(read_s)) < 1.0
+        assert 18.0 < read_s[-1] < 20.5
+
+
+def test_a_payment_that_waits_for_longer_than_the_lease_is_acknowledged():
+    verdicts = []
+
+    def record(may_acknowledge, lifecycle):
+        verdicts.append(may_acknowledge(lifecycle))
+        return verdicts[-1]
+
+    with writing(lease_s=2.0) as primary, taken_out([Around(Lifecycle.may_acknowledge, record)]):
+        for outage_s in (2.5, 2.7, 2.9, 3.1):
+            primary.route.cuts[EVERYONE] = StoreCondition.THROTTLING
+            primary.run._wait(outage_s)
+            assert primary.leader.process.raft.gate.is_holding
+            primary.route.cuts.clear()
+            assert primary.longest_pause_s(2.0) < 1.5
+
+    assert set(verdicts) == {True}
+
+
+@pytest.mark.parametrize(("standby_latency_s", "latency_s"), [(0.0, 1.0), (0.3, 0.3)])
+def test_a_standby_waits_for_a_primary_that_is_slow_to_resume_but_not_for_a_dead_one(standby_latency_s, latency_s):
+    with simulated(is_synchronous=True, lease_s=3.0) as run:
+        sites = Sites(run, has_account=True)
+        sites.change(silence_s=SYNCHRONOUS_SILENCE_S_MIN)
+        routes = run.backup.route, sites.standby.world.site.route
+        routes[0].latency_s, routes[1].latency_s = latency_s, standby_latency_s
+        sites.wait(6.0)
+        assert sites.leader.process.replica.machine.origin_synchronous_term
+
+        for route in routes:
+            route.cuts[EVERYONE] = StoreCondition.AWAY
+        sites.wait(9.0)
+        for route in routes:
+            route.cuts.clear()
+        assert not sites.until(sites.has_decided, 25.0)
+
+        sites.lose()
+        assert sites.until(sites.has_decided, 20.0)
