@@ -1,23 +1,27 @@
-"""Fetches the history that `raftpay restore --lazy` has left in the backup, for the running node.
+"""Reads the history that a data directory lacks from a backup, for a running node or for a command.
 
-The restore leaves the backup's URL and its decryption key in the data directory (storage/marker_files.py). The node
-removes both as soon as its history is complete, or at its next start if it is killed in between. It takes the store's
-credentials from its environment, and only reads, so a test copy needs no right to write.
+`raftpay restore --lazy` leaves the backup's URL and its decryption key in the data directory (storage/marker_files.py).
+The node removes both as soon as its history is complete, or at its next start if it is killed in between. Without them,
+it uses the backup that its cluster file names. It takes the store's credentials from its environment, and only reads,
+so a test copy needs no right to write.
 
 Nothing has to be reserved in the backup. Sealed files are in `history/`, from which expiry never removes anything.
 """
 
 import logging
-from collections.abc import Callable
-from functools import cache, partial
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from raftpay.backup.catalog import list_paged
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.objects import BackupObjects
 from raftpay.backup.repository import HISTORY
 from raftpay.backup.stores.store import open_store
+from raftpay.backup.upload import incomplete_files
 from raftpay.backup.worker import StoreWorker
 from raftpay.errors import ConfigError, CorruptionError, StorageError
 from raftpay.log import log_line
@@ -40,31 +44,71 @@ _DAMAGE_ADVICE: Final = (
 )
 
 
-def read_missing_history(disk: Disk, identity: Path | None) -> Callable[[StateFile], bytes]:
-    """Return a function that downloads what a stopped node's directory lacks. It opens the backup on first use.
+class MissingHistory:
+    """Reads what a stopped node's directory lacks, from the backup that the directory names or from one of `urls`.
 
-    `identity` is the key file to use if the directory has none. The function raises ConfigError and StorageError.
+    `identity` is the key file to use if the directory has none. A backup is opened only when it is needed.
     """
 
-    @cache
-    def objects() -> BackupObjects:
-        key = read_history_key(disk)
-        keys = BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(identity)
-        return BackupObjects(open_store(read_history_source(disk)), keys)
+    def __init__(self, disk: Disk, urls: Sequence[str], identity: Path | None) -> None:
+        self._disk = disk
+        self._identity = identity
+        self.urls = [url for url in dict.fromkeys([read_history_source(disk), *urls]) if url]
+        self._opened: dict[str, BackupObjects] = {}
 
-    return lambda file: _content(objects(), file)
+    def keys(self) -> BackupKeys:
+        key = read_history_key(self._disk)
+        return BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(self._identity)
+
+    def read(self, file: StateFile) -> bytes:
+        """Return the file from the first backup that has it. Raises ConfigError and StorageError."""
+        for url in self.urls[:-1]:
+            with suppress(ConfigError, StorageError):
+                return _content(self._objects(url), file)
+        return _content(self._objects(self.urls[-1]), file)
+
+    def try_find_all(self, files: Sequence[StateFile]) -> str | None:
+        """Return the URL of a backup that has all these files, if one can be reached.
+
+        Raises ConfigError if that backup cannot be decrypted, and StorageError.
+        """
+        wanted = {_object_name(file): file for file in files}
+        for url in self.urls:
+            try:
+                listed = {f"{HISTORY}/{name}": size for name, size in list_paged(self._objects(url).store, HISTORY)}
+            except (ConfigError, StorageError):
+                continue
+            if not incomplete_files(wanted, listed):
+                _content(self._objects(url), min(files, key=lambda file: file.size_bytes))  # This tests the key.
+                return url
+        return None
+
+    def _objects(self, url: str) -> BackupObjects:
+        if url not in self._opened:
+            self._opened[url] = BackupObjects(open_store(url), self.keys())
+        return self._opened[url]
+
+
+def _object_name(file: StateFile) -> str:
+    return f"{HISTORY}/{file.digest.hex()}"
 
 
 def _content(objects: BackupObjects, file: StateFile) -> bytes:
-    return b"".join(objects.file(f"{HISTORY}/{file.digest.hex()}"))
+    return b"".join(objects.file(_object_name(file)))
 
 
 class BackupSource:
-    """A `HistorySource` that downloads sealed files from the backup. It runs on the event loop."""
+    """A `HistorySource` that downloads sealed files from the backup. It runs on the event loop.
 
-    def __init__(self, replica: Replica, environment: BackupEnvironment) -> None:
-        self._replica, self._environment = replica, environment
-        self._url = read_history_source(replica.disk)
+    `url` and the key file `identity` are those of the cluster file. What the data directory names comes first.
+    """
+
+    def __init__(self, replica: Replica, environment: BackupEnvironment, url: str, identity: Path | None) -> None:
+        self._replica = replica
+        self._environment = environment
+        self._configured_url = url
+        self._identity = identity
+        self._url = read_history_source(replica.disk) or url
         # The opened backup. After a failure it is opened again, because the operator may have corrected its files.
         self._objects: BackupObjects | None = None
         # Each download has its own thread, so that one request's latency does not delay the others.
@@ -76,10 +120,10 @@ class BackupSource:
         return f"the backup in {self._url}"
 
     def start(self) -> None:
-        if self._replica.archive.is_partial:
-            self._replica.fetcher.sources.append(self)
-            self._replica.fetcher.on_complete.append(self._finish)
-        else:
+        """Offer this source to the fetcher. An empty node lacks history only later, once it has a snapshot."""
+        self._replica.fetcher.sources.append(self)
+        self._replica.fetcher.on_complete.append(self._finish)
+        if not self._replica.archive.is_partial:
             self._finish()
 
     async def stop(self) -> None:
@@ -117,7 +161,8 @@ class BackupSource:
 
     def _open(self) -> BackupObjects:
         disk = self._replica.disk
-        self._url, key = read_history_source(disk), read_history_key(disk)
+        self._url = read_history_source(disk) or self._configured_url
+        key = read_history_key(disk)
         try:
             store = self._environment.open_store(self._url)
         except ConfigError as error:
@@ -125,12 +170,13 @@ class BackupSource:
                 f"{error}. If the backup has moved, write its URL into the file {HISTORY_SOURCE_NAME} in this node's "
                 "data directory"
             ) from error
-        return BackupObjects(store, BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys())
+        return BackupObjects(store, BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(self._identity))
 
     def _finish(self) -> None:
-        if self in self._replica.fetcher.sources:
+        if not self._configured_url and self in self._replica.fetcher.sources:
             self._replica.fetcher.sources.remove(self)
         self._objects = None
+        self._url = self._configured_url
         try:
             forget_history_source(self._replica.disk)
         except StorageError as error:

@@ -10,8 +10,9 @@ never changed, and nothing happens if they differ from what the plan saw. Both s
 which may have payments that the disks lack.
 """
 
+import dataclasses
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -21,13 +22,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.backup.catalog import DAMAGED_SUCCESSOR
-from raftpay.backup.history_source import read_missing_history
+from raftpay.backup.history_source import MissingHistory
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
 from raftpay.config import ClusterConfig
-from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
+from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, HistoryMissingError, Rejected, StorageError
 from raftpay.failover.restore import RestoreSummary, restore_into
-from raftpay.history.missing import check_complete, is_partial
+from raftpay.history.missing import is_partial
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery, TransferRecord
 from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -38,18 +39,18 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, events_in, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.journal_format import without_advice
-from raftpay.storage.marker_files import check_not_diverged, has_history_source
+from raftpay.storage.marker_files import check_not_diverged
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore
 
 _PARTIAL_ADVICE: Final = (
-    "Start the surviving nodes: without a leader they still fetch history from each other or the backup. Stop them "
-    "once `raftpay status` shows that this one has it all, and plan again. If none has it, `raftpay restore` the "
-    "backup, and bring back the last payments with `raftpay reconcile --old` and this directory"
+    "Name a backup that has it with --from. Or start the surviving nodes: without a leader they still fetch history "
+    "from each other. Stop them once `raftpay status` shows that this one has it all, and plan again"
 )
 
 
@@ -170,21 +171,26 @@ def _describe(path: Path, log: RaftLog) -> Survivor:
 
 @contextmanager
 def surviving_ledger(
-    found: DiskSurvey, sizes: WindowSizes, *, to_index: int | None = None, identity: Path | None = None
+    found: DiskSurvey,
+    sizes: WindowSizes,
+    *,
+    to_index: int | None = None,
+    identity: Path | None = None,
+    backup_urls: Sequence[str] = (),
 ) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger of the best surviving disk in memory, up to its last log entry or to `to_index`.
 
     Transfers after the last one known to be committed are included, but are in doubt. Raises Rejected if the disk
     cannot be replayed to exactly `to_index`. Also raises CorruptionError and FormatVersionError.
 
-    If the disk lacks history after a lazy restore, that is read from the backup as needed, with the key `identity`.
+    History that the disk lacks is read as needed from the backup that it names, or from `backup_urls`, with the key
+    `identity`.
     """
-    options = ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
     best = found.best
-    replica = Replica.open(OverlayDisk(Path(best.path)), options)
+    replica = Replica.open(OverlayDisk(Path(best.path)), _replica_options(found, sizes))
     try:
-        if has_history_source(replica.disk):
-            replica.archive.read_missing = read_missing_history(replica.disk, identity)
+        if (missing := MissingHistory(replica.disk, backup_urls, identity)).urls:
+            replica.archive.read_missing = missing.read
         start = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
         last = best.last_index if to_index is None else to_index
         if not start <= last <= best.last_index:
@@ -271,10 +277,19 @@ class RecoveryPlan(Struct, frozen=True, kw_only=True):
     to_index: int | None = None
     # The requests in the log entries after `to_index`, which the recovery leaves out.
     unapplied: tuple[LoggedEvent, ...] = ()
+    # If the best disk lacks history, the URL of the backup from which the new nodes will fetch it.
+    history_source: str = ""
 
 
-def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None = None) -> RecoveryPlan:
-    """Read the surviving data directories and return a recovery plan.
+def make_plan(
+    paths: Sequence[Path],
+    sizes: WindowSizes,
+    *,
+    to_index: int | None = None,
+    identity: Path | None = None,
+    backup_urls: Sequence[str] = (),
+) -> RecoveryPlan:
+    """Read the surviving data directories and return a recovery plan. The options are those of `surviving_ledger`.
 
     Raises Rejected if the disks are a majority, so that no recovery is needed, and StorageError if they cannot be read.
     """
@@ -290,8 +305,8 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
             f"these are the disks of {names}, a majority of the voters, so nothing is lost. Unless another "
             "cluster has replaced this one, start these nodes with their disks and the others with empty ones"
         )
-    check_complete(OverlayDisk(Path(found.best.path)), found.best.path, _PARTIAL_ADVICE)
-    with surviving_ledger(found, sizes, to_index=to_index) as state:
+    source = _find_history(found, sizes, backup_urls, identity)
+    with surviving_ledger(found, sizes, to_index=to_index, identity=identity, backup_urls=[source]) as state:
         plan = RecoveryPlan(
             found=found,
             digest=state.replica.ledger.state_digest(),
@@ -301,6 +316,7 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
             caution=_caution(state.replica.machine.epoch),
             to_index=to_index,
             unapplied=state.unapplied,
+            history_source=source,
         )
         if state.index < found.best.last_index and _applies_next(state):
             warning = (
@@ -309,6 +325,34 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
             )
             return replace(plan, caution=f"{plan.caution} {warning}".strip())
         return plan
+
+
+def _find_history(found: DiskSurvey, sizes: WindowSizes, backup_urls: Sequence[str], identity: Path | None) -> str:
+    """Return the URL of a backup with all the history that the best disk lacks, or "" if it lacks none.
+
+    Raises HistoryMissingError if there is no such backup, because the new cluster could then never become complete.
+    """
+    disk = OverlayDisk(Path(found.best.path))
+    if not is_partial(disk):
+        return ""
+    with closing(Replica.open(disk, _replica_options(found, sizes))) as replica:
+        sealed = replica.archive.sealed
+        files = [
+            file for number in sealed.missing.newest_first(range(len(sealed))) for file in sealed.headers[number].files
+        ]
+    if not files:
+        return ""
+    missing = MissingHistory(disk, backup_urls, identity)
+    if (url := missing.try_find_all(files)) is None:
+        asked = f", and it cannot all be read from {' or '.join(missing.urls)}" if missing.urls else ""
+        raise HistoryMissingError(
+            0, f"{found.best.path}: its node has not fetched all history yet{asked}. {_PARTIAL_ADVICE}"
+        )
+    return url
+
+
+def _replica_options(found: DiskSurvey, sizes: WindowSizes) -> ReplicaOptions:
+    return ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
 
 
 def _applies_next(state: RebuiltLedger) -> bool:
@@ -402,26 +446,35 @@ def read_plan(path: Path) -> RecoveryPlan:
         ) from error
 
 
-def execute_plan(plan: RecoveryPlan, config: ClusterConfig, now_ns: int, *, sizes: WindowSizes) -> RestoreSummary:
+def execute_plan(
+    plan: RecoveryPlan, config: ClusterConfig, now_ns: int, *, sizes: WindowSizes, identity: Path | None = None
+) -> RestoreSummary:
     """Start a new cluster from the plan's ledger, in the empty data directories that the cluster file names.
 
-    Raises Rejected if the disks have changed since the plan was made, and the errors of `restore_into`.
+    If the plan has a `history_source`, the nodes get its URL and the key `identity`, as after a lazy restore. Raises
+    Rejected if the disks have changed since the plan was made, and the errors of `restore_into`.
     """
     point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
     return restore_into(
-        plan.found.cluster_id, _planned_ledger(plan, sizes), config, now_ns, point=point, is_recovered=True
+        plan.found.cluster_id, _planned_ledger(plan, sizes, identity), config, now_ns, point=point, is_recovered=True
     )
 
 
 @contextmanager
-def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes) -> Iterator[RebuiltLedger]:
+def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes, identity: Path | None) -> Iterator[RebuiltLedger]:
     found = survey_disks([Path(survivor.path) for survivor in plan.found.survivors])
     if found != plan.found:
         raise _changed()
-    with surviving_ledger(found, sizes, to_index=plan.to_index) as state:
+    source = _find_history(found, sizes, [plan.history_source], identity)
+    with surviving_ledger(found, sizes, to_index=plan.to_index, identity=identity, backup_urls=[source]) as state:
         if state.replica.ledger.state_digest() != plan.digest:
             raise _changed()
-        yield state
+        run_steps(state.replica.archive.finish())
+        if state.replica.archive.is_partial:
+            key = MissingHistory(state.replica.disk, [], identity).keys().reading_file()
+            yield dataclasses.replace(state, history_source=(source, key))
+        else:
+            yield state
 
 
 def _changed() -> Rejected:

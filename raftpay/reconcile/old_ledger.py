@@ -60,28 +60,32 @@ def old_ledger_in(
     to_index: int | None,
     say: Callable[[str], None],
     identity: Path | None = None,
+    backup_urls: Sequence[str] = (),
 ) -> Iterator[RebuiltLedger]:
     """Read the old ledger from these directories, or from the subfolders into which a rejoin has moved it.
 
-    `identity` is passed to `surviving_ledger`. Raises ConfigError if the directories do not contain the old ledger, and
-    the errors of `survey_disks`.
+    `identity` and `backup_urls` are passed to `surviving_ledger`. Raises ConfigError if the directories do not contain
+    the old ledger, and the errors of `survey_disks`.
     """
     with ExitStack() as opened:
         try:
-            old = opened.enter_context(_read(paths, new, to_index, identity))
+            old = opened.enter_context(_read(paths, new, to_index, identity, backup_urls))
         except (ConfigError, DataDirectoryError, Rejected):
             found = {path: _try_find(path, new) for path in paths}
             if all(folder in (None, path) for path, folder in found.items()):
                 raise
             for path, folder in found.items():
                 say(f"Reading the old ledger in {folder}" if folder else f"Ignoring {path}: it lacks the old ledger")
-            old = opened.enter_context(_read([*filter(None, found.values())], new, to_index, identity))
+            old = opened.enter_context(_read([*filter(None, found.values())], new, to_index, identity, backup_urls))
         yield old
 
 
 @contextmanager
-def _read(paths: Sequence[Path], new: Ancestry, to_index: int | None, identity: Path | None) -> Iterator[RebuiltLedger]:
-    with surviving_ledger(survey_disks(paths), WindowSizes(), to_index=to_index, identity=identity) as old:
+def _read(
+    paths: Sequence[Path], new: Ancestry, to_index: int | None, identity: Path | None, backup_urls: Sequence[str]
+) -> Iterator[RebuiltLedger]:
+    found = survey_disks(paths)
+    with surviving_ledger(found, WindowSizes(), to_index=to_index, identity=identity, backup_urls=backup_urls) as old:
         check_old_ledger(old, new)
         if to_index is None and old.bootstrap_id == new.epoch.origin_id and old.replica.ledger.time < new.epoch.time:
             raise ConfigError(

@@ -107,7 +107,7 @@ class Node:
         self.inheriting: Takeover | None = None
         self.following: StandbyFollower | None = None
         self.promoting: AutoPromoter | None = None
-        self._history_source = _make_history_source(replica, parts.environment)
+        self._history_source = _make_history_source(replica, config, parts.environment)
         self._leaving: list[StoreWorker] = []
         # `start` creates the sampler, which measures the node every second. Simulated nodes have none.
         self.sampler: Sampler | None = None
@@ -322,12 +322,19 @@ class Node:
         return await asyncio.shield(self.raft.failure)
 
 
-def _make_history_source(replica: Replica, environment: BackupEnvironment) -> "BackupSource | None":
-    if not has_history_source(replica.disk):
+def _make_history_source(
+    replica: Replica, config: ClusterConfig, environment: BackupEnvironment
+) -> "BackupSource | None":
+    if not has_history_source(replica.disk) and config.backup is None and config.standby is None:
         return None
     from raftpay.backup import history_source  # noqa: PLC0415 - slow to load
 
-    return history_source.BackupSource(replica, environment)
+    if config.standby is not None:
+        return history_source.BackupSource(replica, environment, config.standby.source, config.standby.key)
+    # The key of [backup] only encrypts.
+    return history_source.BackupSource(
+        replica, environment, "" if config.backup is None else config.backup.target, None
+    )
 
 
 def _make_rejoin(replica: Replica, config: ClusterConfig, name: str) -> "NodeRejoin | None":

@@ -149,8 +149,12 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options a
 def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
     with ExitStack() as opened:
         files = None if args.file is None else opened.enter_context(ReportFiles(args.file))
-        now = _running(settings, opened) if args.new is None else _stopped(args.new, opened)
-        read = opened.enter_context(_open_old_ledger(args, now.ancestry))
+        now = (
+            _running(settings, opened)
+            if args.new is None
+            else _stopped(args.new, opened, args.identity, _configured_backups(settings))
+        )
+        read = opened.enter_context(_open_old_ledger(args, now.ancestry, _configured_backups(settings)))
         old = read.replica.ledger
         use_units(units_in(old.settings).copy)
         is_backup = "://" in args.olds[0]
@@ -279,8 +283,20 @@ def _running(settings: CliSettings, opened: ExitStack) -> _Recovered:
     return _Recovered(client, ancestry, max([status.restored_to, *points]))
 
 
-def _stopped(path: Path, opened: ExitStack) -> _Recovered:
-    found = opened.enter_context(surviving_ledger(survey_disks([path]), _SIZES))
+def _configured_backups(settings: CliSettings) -> list[str]:
+    """Return the backups that the cluster file names, if there is one. They may have history that a disk lacks."""
+    try:
+        config = settings.cluster()
+    except ConfigError:
+        return []
+    urls = [] if config.standby is None else [config.standby.source]
+    return urls if config.backup is None else [*urls, config.backup.target]
+
+
+def _stopped(path: Path, opened: ExitStack, identity: Path | None, backup_urls: list[str]) -> _Recovered:
+    found = opened.enter_context(
+        surviving_ledger(survey_disks([path]), _SIZES, identity=identity, backup_urls=backup_urls)
+    )
     replica, epoch = found.replica, found.replica.machine.epoch
     ancestors, losses = [one.origin_id for one in epoch.line[1:]], losses_of(epoch, replica.ledger.settings)
     ancestry = Ancestry(found.cluster_id, found.bootstrap_id, ancestors, epoch, losses)
@@ -334,12 +350,17 @@ def _name_the_mistakes(suspicion: str, files: ReportFiles | None) -> Iterator[st
 
 
 @contextmanager
-def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLedger]:
+def _open_old_ledger(args: _ReconcileArgs, now: Ancestry, backup_urls: list[str]) -> Iterator[RebuiltLedger]:
     """Rebuild the ledger from before the recovery, from the data directories or the backup that --old names."""
     olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
     if not any("://" in old for old in olds):
         with old_ledger_in(
-            [Path(old) for old in olds], now, to_index=args.to_index, say=say, identity=args.identity
+            [Path(old) for old in olds],
+            now,
+            to_index=args.to_index,
+            say=say,
+            identity=args.identity,
+            backup_urls=backup_urls,
         ) as ledger:
             yield ledger
         return

@@ -111,8 +111,9 @@ def plan(
 
     Give all data directories that are left, or copies of them. Nothing in them is changed.
     """
-    made = make_plan(directories, _SIZES, to_index=to_index)
-    made = replace(made, backups=_checks(made, [url, _configured(settings)], identity))
+    targets = [target for target in (url, _configured(settings)) if target]
+    made = make_plan(directories, _SIZES, to_index=to_index, identity=identity, backup_urls=targets)
+    made = replace(made, backups=_checks(made, targets, identity))
     try:
         with out.open("xb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(made)))
@@ -153,7 +154,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
         with suppress(ConfigError):
             if check.reach is not BackupReach.ABSENT:
                 disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
-    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES)
+    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES, identity=identity)
     settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
     emit(
         msgspec.to_builtins(restored),
@@ -212,6 +213,11 @@ def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
 
 
 def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
+    if made.history_source:
+        yield (
+            f"The best disk lacks some history. The new nodes will fetch it from {made.history_source}. If that is "
+            "encrypted, they keep the key of --identity until they have it all."
+        )
     if made.caution:
         yield made.caution
     if found := obstacles(made.backups):
