@@ -5,7 +5,7 @@ attempts.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from raftpay.client.connection import Connection, ConnectionPool, OnReply, ReplyOrError, TokenRefusedError
@@ -45,12 +45,17 @@ def try_send(connection: Connection | None, retry_state: RetryState, params: Par
 
 
 async def send_with_retries(
-    connections: ConnectionPool, retry_state: RetryState, make_params: MakeParams, reply: ReplyOrError | None = None
+    connections: ConnectionPool,
+    retry_state: RetryState,
+    make_params: MakeParams,
+    reply: ReplyOrError | None = None,
+    await_history: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> RpcResponse:
     """Send a request, retrying until it succeeds, and return the response. The caller must set the time limit.
 
-    `reply` is the result of a first attempt that the caller has already made, if any. Raises NotCommitted,
-    OutcomeUnknown or Rejected if another attempt would be unsafe or useless.
+    `reply` is the result of a first attempt that the caller has already made, if any. `await_history` pauses a
+    request that needs history which the cluster is still fetching. Raises NotCommitted, OutcomeUnknown or Rejected if
+    another attempt would be unsafe or useless.
     """
     retry_state.begin()
     try:
@@ -65,7 +70,9 @@ async def send_with_retries(
                 return step
             if isinstance(step, GiveUp):
                 raise step.error
-            if step.pause_s > 0:
+            if step.awaits_history:
+                await await_history(step.pause_s)
+            elif step.pause_s > 0:
                 await _pause(retry_state, step)
     finally:
         retry_state.end()

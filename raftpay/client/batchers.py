@@ -9,6 +9,8 @@ event, and one for each kind of lookup and `read` mode.
 4. A long list is sent in parts, and a part can be sent before the previous one is answered (pipelined). The node keeps
    their order. A pipelined part that fails is retried only after the previous part has its results.
 5. No call joins a request that was already sent. So a lookup sees all earlier writes, and stays linearizable.
+6. A request that waits for history delays no other call. It is set aside, and no longer counts as in flight. If it is
+   shared, it is halved until the calls that need no history have their results.
 """
 
 import asyncio
@@ -38,6 +40,11 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 
 # With two requests in flight, the next travels while the cluster works on the first. More would only shrink batches.
 REQUESTS_IN_FLIGHT_MAX: Final = 2
+# Once this many requests wait for history, shared ones stay whole, because each is sent about once a second.
+SET_ASIDE_MAX: Final = 1024
+# A request that waits for history is not sent again this shortly before its deadline, or in the last quarter of a short
+# one. Otherwise the deadline could end an attempt before its refusal arrives, and leave the outcome unknown.
+LAST_ATTEMPT_S: Final = 0.5
 # If more events than this are queued, new calls are refused at once.
 WAITING_EVENTS_MAX: Final = 1_000_000
 # LingerBatcher delays calls for at most LINGER_S, and not at all once LINGER_EVENTS_MAX events are queued.
@@ -169,6 +176,8 @@ class Batcher(ABC, Generic[ResultsT]):
         self._waiting_events = 0
         # The unfinished requests. This is a dict because it is ordered: a set would make simulations nondeterministic.
         self._in_flight: dict[SharedRequest, None] = {}
+        # Those of `_in_flight` that wait for history.
+        self._set_aside: set[SharedRequest] = set()
         # All unfinished calls, queued or sent.
         self._calls: dict[BatchedCall, None] = {}
         self._deadlines = DeadlineTimer(self._expire_due)
@@ -193,7 +202,7 @@ class Batcher(ABC, Generic[ResultsT]):
                 f"{self._advice}, when other calls have finished",
             )
         call = self._new_call(batch, deadline_s)
-        if self._has_single_caller and not self._in_flight and not self._queue:
+        if self._has_single_caller and not self._active_count and not self._queue:
             self._start([call])
         else:
             self._queue.append(call)
@@ -251,6 +260,11 @@ class Batcher(ABC, Generic[ResultsT]):
     def has_calls(self) -> bool:
         return bool(self._calls)
 
+    @property
+    def _active_count(self) -> int:
+        """The number of requests that count towards the limit on requests in flight."""
+        return len(self._in_flight) - len(self._set_aside)
+
     def is_in_flight(self, ids: list[str]) -> bool:
         """Return whether any of these ids is in an unfinished request that may already have taken effect."""
         in_flight = list(self._in_flight)  # Copy the dict, because the blocking client calls this from another thread.
@@ -274,13 +288,13 @@ class Batcher(ABC, Generic[ResultsT]):
 
     def _flush_soon(self) -> None:
         """Send the queued calls in the next loop iteration, so that tasks that woke together share one request."""
-        if len(self._in_flight) < self._requests_max:
+        if self._active_count < self._requests_max:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         self._is_flush_due = False
-        while self._queue and len(self._in_flight) < self._requests_max:
+        while self._queue and self._active_count < self._requests_max:
             calls = take_together(self._queue, self._size_bytes_max)
             if not calls:
                 return
@@ -325,7 +339,11 @@ class Batcher(ABC, Generic[ResultsT]):
                 await shared.turn
                 shared.retry_state.resume()
             response = await send_with_retries(
-                self._connections, shared.retry_state, lambda: self._params(shared.joined()), reply
+                self._connections,
+                shared.retry_state,
+                lambda: self._params(shared.joined()),
+                reply,
+                partial(self._await_history, shared),
             )
             self._settle(shared, response)
         except ClientError as error:
@@ -335,6 +353,35 @@ class Batcher(ABC, Generic[ResultsT]):
                 self._fail(shared, error)
         finally:
             self._end(shared)
+
+    async def _await_history(self, shared: SharedRequest, pause_s: float) -> None:
+        """Pause a request that was refused for lack of history, and let the other calls go on without it."""
+        self._set_aside.add(shared)
+        if self._queue and not self._is_flush_due:
+            self._flush_soon()
+        if len(shared.waited_for()) > 1 and len(self._set_aside) < SET_ASIDE_MAX:
+            self._halve(shared)
+        await asyncio.sleep(pause_s)
+        while ending := [call.done for call in shared.waited_for() if self._is_about_to_expire(call)]:
+            await asyncio.wait(ending)
+
+    def _is_about_to_expire(self, call: BatchedCall) -> bool:
+        return call.ends_s - self._loop.time() < min(LAST_ATTEMPT_S, call.deadline_s / 4)
+
+    def _halve(self, shared: SharedRequest) -> None:
+        """Replace a request that is set aside by two that are sent at once, each with half of its calls."""
+        calls = shared.waited_for()
+        middle = len(calls) // 2
+        for half in (calls[:middle], calls[middle:]):
+            self._waiting_events += sum(map(_count_of, half))
+            part = self._share(half)
+            if shared.retry_state.may_have_happened:
+                part.retry_state.mark_in_doubt()
+            self._set_aside.add(part)
+            self._attempt(part, self._connections.ready(part.retry_state.address), self._params(part.joined()))
+        if shared.retry_state.may_have_happened:
+            self._in_doubt.add(shared.ids())
+        self._abandon(shared)
 
     def _fail(self, shared: SharedRequest, error: ClientError) -> None:
         """Fail all calls of a request. Each gets its own copy of the error, because a traceback belongs to one task."""
@@ -369,10 +416,14 @@ class Batcher(ABC, Generic[ResultsT]):
                 call.done.set_result(shares[place])
 
     def _end(self, shared: SharedRequest) -> None:
-        self._in_flight.pop(shared, None)
+        self._forget(shared)
         self._has_single_caller = len(shared.calls) == 1 and not self._queue
         if self._queue and not self._is_flush_due:
             self._flush_soon()
+
+    def _forget(self, shared: SharedRequest) -> None:
+        self._in_flight.pop(shared, None)
+        self._set_aside.discard(shared)
 
     def _expire_due(self, now_s: float) -> float:
         next_s = inf
@@ -390,7 +441,7 @@ class Batcher(ABC, Generic[ResultsT]):
         call.fail(
             NotCommitted(
                 f"{self._method}: not sent within {call.deadline_s:g} s: {self._waiting_events} events wait behind "
-                f"{len(self._in_flight)} unanswered requests",
+                f"{self._active_count} unanswered requests",
                 self._advice,
             )
         )
@@ -438,7 +489,7 @@ class LingerBatcher(EventBatcher):
     _linger_timer: asyncio.TimerHandle | None = None
 
     def _flush_soon(self) -> None:
-        if not self._in_flight or self._waiting_events >= LINGER_EVENTS_MAX:
+        if not self._active_count or self._waiting_events >= LINGER_EVENTS_MAX:
             super()._flush_soon()
         elif self._linger_timer is None:
             self._linger_timer = self._loop.call_later(LINGER_S, self._flush)
@@ -451,8 +502,8 @@ class LingerBatcher(EventBatcher):
 
     def _end(self, shared: SharedRequest) -> None:
         # Send the next request before the callers of this one wake up, so that the cluster works while they do.
-        self._in_flight.pop(shared, None)
-        if self._queue and not self._in_flight and not self._is_flush_due:
+        self._forget(shared)
+        if self._queue and not self._active_count and not self._is_flush_due:
             self._flush()
         super()._end(shared)
 

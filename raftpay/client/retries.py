@@ -22,7 +22,7 @@ from raftpay.client.routing import Router
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import OPERATIONS, RetryKind, Welcome
 from raftpay.protocol.recovery import ANNOUNCED_METHODS
-from raftpay.wire.rpc import RpcError, with_reason_and_field
+from raftpay.wire.rpc import LACKS_HISTORY, RpcError, with_reason_and_field
 
 RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
 # The advice in a NotCommitted error. It says "this client", because another process may have sent the same ids.
@@ -44,7 +44,7 @@ OUTAGE_PAUSE_S_MAX: Final = 0.3
 FOLLOW_PAUSE_S: Final = 0.2
 # After this many pauses a waiting request searches for the leader itself, even if another request is searching.
 FOLLOW_PAUSES_MAX: Final = 8
-# The first and the longest pause before retrying a node that is overloaded.
+# The first and the longest pause before retrying a node that is overloaded or lacks history.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
 
@@ -77,6 +77,8 @@ class Retry(Struct, frozen=True):
 
     pause_s: float
     seeks_leader: bool = False
+    # True if the request needs history that the cluster is still fetching. Other requests may well succeed meanwhile.
+    awaits_history: bool = False
 
 
 class GiveUp(Struct, frozen=True):
@@ -105,6 +107,8 @@ class RetryState:
     # Whether any node has shown that it supports this request, by refusing it for some other reason.
     _is_known = False
     _pauses = 0
+    # Whether a node has refused the request in the current round because it lacks history.
+    _lacks_history = False
     # True while the request pauses because it has tried every node without success.
     is_between_rounds = False
     # The most recent failure, which is quoted in the final error message.
@@ -227,7 +231,8 @@ class RetryState:
         if self._is_tried_once or (is_uncertain and self._kind is RetryKind.NOT_IDEMPOTENT):
             return self._give_up()
         if then is _NextStep.SAME_AGAIN:
-            return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
+            return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX), awaits_history=error.reason == LACKS_HISTORY)
+        self._lacks_history |= error.reason == LACKS_HISTORY
         return self._elsewhere()
 
     def _rejection(self, text: str, error: RpcError) -> Rejected:
@@ -301,6 +306,10 @@ class RetryState:
             return Retry(0.0)
         self._tried = frozenset()
         self.address = self._any_address()
+        if self._lacks_history:
+            self._lacks_history = False
+            self.router.stop_seeking(self)
+            return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX), awaits_history=True)
         self.is_between_rounds = True
         longest_s = SEARCH_PAUSE_S_MAX if self._pauses < ELECTION_PAUSES else OUTAGE_PAUSE_S_MAX
         pause_s = self._pause(SEARCH_PAUSE_S, longest_s)

@@ -24,17 +24,17 @@ class DiskJob:
 class HistoryWait(DiskJob):
     """A wait until the node has fetched one of the `segments` of history that it lacks.
 
-    An event loop does not run `steps`. It asks for the segments, sets `is_over`, and resumes the generator when one has
-    arrived. If its clock reaches `until_s` first, it stores an exception in `error`. Without an event loop, the next
-    slice fetches the segments itself.
+    An event loop does not run `steps`. It asks for the segments and sets `is_over`. It then resumes the generator when
+    one has arrived, or at once with an exception in `error`. Without an event loop, the next slice fetches the segments
+    itself.
     """
 
-    __slots__ = ("is_over", "segments", "until_s")
+    __slots__ = ("is_over", "segments")
 
     def __init__(self, segments: list[int]) -> None:
         super().__init__(iter(()))
-        self.segments, self.is_over = segments, False
-        self.until_s: float | None = None
+        self.segments = segments
+        self.is_over = False
 
 
 class LongWork(NamedTuple):

@@ -229,7 +229,8 @@ class Handover:
             # This node can serve, so it does not hand over to one that would only hand back.
             complete = [name for name in complete if self._is_fit(name)]
         returned, term, handed_s = self._handed_to
-        if engine.term > term and now() - handed_s < _RETURNED_S:
+        # A leader that can apply nothing is worse than any other, even one that has handed back.
+        if engine.term > term and now() - handed_s < _RETURNED_S and not membership.history.is_holding_up_log:
             complete = [name for name in complete if name != returned]
 
         async def note_successor() -> bool:

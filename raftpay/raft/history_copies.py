@@ -22,6 +22,8 @@ class HistoryCopies:
 
     def __init__(self) -> None:
         self.is_partial = False
+        # True while this node applies nothing, because the next committed entry needs history that it lacks.
+        self.is_holding_up_log = False
         # The entry of the snapshot that this node last started from. Its history covers all that the node can lack.
         self.needed_index = 0
         # For each peer, the time of its last report, and the entry up to which it has all history.

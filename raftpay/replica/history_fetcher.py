@@ -1,8 +1,11 @@
 """Fetches the segments of history that a running node lacks (history/missing.py), from its peers or other sources.
 
-The newest segments come first, because they are needed most. A segment that a request waits for goes ahead of all
+The newest segments come first, because they are needed most. A segment that a request has needed goes ahead of all
 others. Each is downloaded into memory, and then verified against the hash chain, stored and indexed by the background
 worker. So a kill loses at most the segments in memory, and any source that has the same rows will do.
+
+Only the next log entry waits for a segment. A request that needs one is refused at once, and its client sends it again.
+So it holds up nothing on its connection, and its caller always knows that it had no effect.
 
 While payments arrive, the fetcher leaves the background worker idle half of the time, so that sealing keeps up.
 """
@@ -27,16 +30,15 @@ from raftpay.storage.snapshots import StateFile
 
 logger = logging.getLogger("raftpay.node")
 
-# This many segments are downloaded at once, and one more if a request waits for it.
+# This many segments are downloaded at once, and one more if a request needs it.
 _DOWNLOADS: Final = 2
-# After a segment could not be fetched, the same download waits this long before it tries the next one.
+# A segment that could not be fetched is left alone for this long. The time doubles with each failure, a few times.
 _RETRY_S: Final = 0.5
-# That pause is made only after this many failures in a row, because a source may lack some segments and have others.
+_DOUBLINGS_MAX: Final = 4
+# A download pauses likewise after this many segments in a row have failed, because then the sources are probably away.
 _FAILURES_MAX: Final = 16
-# The segments that requests have asked for stay urgent after a request has given up, but only this many.
+# The segments that requests have needed are urgent, but only this many.
 _WANTED_MAX: Final = 64
-# A request that names no time limit waits this long for a segment. The next log entry waits without a limit.
-_WAIT_S: Final = 1.0
 _REST_S_MAX: Final = 1.0
 _LOG_EVERY_S: Final = 60.0
 
@@ -84,14 +86,20 @@ class PeerSource:
         self.files.send(self.name, FileDamaged(file.name))
 
 
-@dataclass(slots=True)
-class _Waiter:
-    then: Callable[[], None]
-    timer: asyncio.TimerHandle | None
+@dataclass(frozen=True, slots=True)
+class _Setback:
+    """How often in a row a segment could not be fetched, and when it may be tried again."""
+
+    count: int
+    retry_s: float
+
+
+def _pause_s(failure_count: int) -> float:
+    return _RETRY_S * 2.0 ** min(failure_count - 1, _DOUBLINGS_MAX)
 
 
 class HistoryFetcher:
-    """Completes a node's partial archive, and lets reads wait for its segments. It runs on the event loop."""
+    """Completes a node's partial archive, and lets the next log entry wait for it. It runs on the event loop."""
 
     def __init__(self, archive: Archive, raft: RaftNode, background: BackgroundWorker) -> None:
         self._archive, self._raft, self._background = archive, raft, background
@@ -100,12 +108,13 @@ class HistoryFetcher:
         self.sources: list[HistorySource] = []
         # Each of these is called when the history has become complete.
         self.on_complete: list[Callable[[], None]] = []
-        # The latest wait of the next log entry. It goes ahead of all other waits.
+        # The latest wait of the next log entry. While that lasts, `_resume_applying` is the function that ends it.
         self.applying_waits: HistoryWait | None = None
-        self._waiters: dict[HistoryWait, _Waiter] = {}
+        self._resume_applying: Callable[[], None] | None = None
         # The segments that requests have asked for, the earliest first. The values mean nothing.
         self._wanted: dict[int, None] = {}
         self._in_progress: set[int] = set()
+        self._setbacks: dict[int, _Setback] = {}
         # The background downloads go on below this segment, and begin again at the newest when none is left there.
         self._next = 0
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -127,11 +136,11 @@ class HistoryFetcher:
         if not archive.is_partial and not self._raft.history.is_partial:
             return None
         missing = min(len(archive.sealed.missing), archive.segments)
-        return HistoryInfo(archive.segments, missing, self._problem, self.applying_waits in self._waiters, self._source)
+        return HistoryInfo(archive.segments, missing, self._problem, self._raft.history.is_holding_up_log, self._source)
 
     def read_refusal(self) -> str:
         """Return why a read that needs the current state would wait here for an unknown time, or ""."""
-        if self.applying_waits not in self._waiters:
+        if not self._raft.history.is_holding_up_log:
             return ""
         return f"{self._describe()}, and cannot apply the latest payments until it has more; ask another node"
 
@@ -146,20 +155,21 @@ class HistoryFetcher:
         return self._describe() if is_led else ""
 
     def _describe(self) -> str:
+        """Describe the progress to a client. Only the status has the problem, which can name the backup's URL."""
         info = self.info
-        progress = "" if info is None else f" ({info.progress} so far{f'; {info.problem}' if info.problem else ''})"
+        hint = "; `raftpay status` says what is in the way" if self._problem else ""
+        progress = "" if info is None else f" ({info.progress} so far{hint})"
         return f"{self._raft.options.name} is still fetching its history{progress}"
 
     def note_snapshot_loaded(self) -> None:
         """Start fetching what a new snapshot lacks, and stop waiting for an entry that the snapshot has replaced."""
         # The engine counts the snapshot as applied right after this call, and the leader's commit index is no lower.
         self._raft.history.needed_index = self._raft.leader_commit_index or 0
-        if self.applying_waits is not None:
-            self._loop.call_soon(self._end, self.applying_waits, None)
+        self._loop.call_soon(self._end_wait)
         self.look()
 
     def look(self) -> None:
-        """Start the downloads that are not running, if the archive is partial."""
+        """Start the downloads that are not running, if the archive is partial. This is called every second."""
         self._raft.history.is_partial = self._archive.is_partial
         if self._archive.is_partial and not self._is_stopped:
             for place in range(_DOWNLOADS + (next(self._urgent(), None) is not None)):
@@ -170,56 +180,64 @@ class HistoryFetcher:
         self._is_stopped = True
         for task in self._tasks.values():
             task.cancel()
-        for waiter in self._waiters.values():
-            if waiter.timer is not None:
-                waiter.timer.cancel()
 
     # ---- waiting
 
     def wait(self, wait: HistoryWait, then: Callable[[], None]) -> None:
-        """Fetch the wait's segments first. Call `then` when one is here, or with `wait.error` set when time is up."""
+        """Fetch the wait's segments first, and call `then` once one is here. Only `applying_waits` really waits.
+
+        For any other wait, `then` is called in the next iteration of the event loop, with `wait.error` set.
+        """
         self._wanted.update(dict.fromkeys(wait.segments))
         while len(self._wanted) > _WANTED_MAX:
             del self._wanted[next(iter(self._wanted))]
-        until_s = self._loop.time() + _WAIT_S if wait.until_s is None else wait.until_s
-        timer = None if wait is self.applying_waits else self._loop.call_at(until_s, self._give_up, wait)
-        self._waiters[wait] = _Waiter(then, timer)
-        if not self._is_unmet(wait):
-            self._loop.call_soon(self._end, wait, None)
-        self.look()
-
-    def shorten(self, wait: HistoryWait, until_s: float) -> None:
-        """Give up a wait that has a time limit at this earlier time."""
-        if (waiter := self._waiters.get(wait)) is not None and waiter.timer is not None:
-            waiter.timer.cancel()
-            waiter.timer = self._loop.call_at(until_s, self._give_up, wait)
+        if wait is self.applying_waits:
+            self._resume_applying = then
+            self._raft.history.is_holding_up_log = True
+            self._loop.call_soon(self._wake)
+        else:
+            wait.is_over = True
+            if self._is_unmet(wait):
+                message = f"{self._describe()}, and this request needs a part that it lacks"
+                wait.error = HistoryMissingError(wait.segments[0], message)
+            self._loop.call_soon(then)
+        if any(map(self._is_free, wait.segments)):
+            self.look()
 
     def _is_unmet(self, wait: HistoryWait) -> bool:
         return all(number in self._archive.sealed.missing for number in wait.segments)
 
     def _wake(self) -> None:
-        for wait in [wait for wait in self._waiters if not self._is_unmet(wait)]:
-            self._end(wait, None)
+        if self.applying_waits is not None and not self._is_unmet(self.applying_waits):
+            self._end_wait()
 
-    def _give_up(self, wait: HistoryWait) -> None:
-        message = f"{self._describe()}, and this request needs a part that it lacks"
-        self._end(wait, HistoryMissingError(wait.segments[0], message))
-
-    def _end(self, wait: HistoryWait, error: HistoryMissingError | None) -> None:
-        if (waiter := self._waiters.pop(wait, None)) is not None:
-            if waiter.timer is not None:
-                waiter.timer.cancel()
-            wait.is_over, wait.error = True, error
-            waiter.then()
+    def _end_wait(self) -> None:
+        resume, self._resume_applying = self._resume_applying, None
+        if resume is not None:
+            assert self.applying_waits is not None
+            self.applying_waits.is_over = True
+            self._raft.history.is_holding_up_log = False
+            resume()
 
     # ---- choosing the next segment
 
     def _is_free(self, number: int) -> bool:
-        return number in self._archive.sealed.missing and number not in self._in_progress
+        """Return whether a download may take this segment now."""
+        if number not in self._archive.sealed.missing or number in self._in_progress:
+            return False
+        return number not in self._setbacks or self._setbacks[number].retry_s <= self._loop.time()
+
+    def _note_setback(self, number: int) -> None:
+        count = 1 + (self._setbacks[number].count if number in self._setbacks else 0)
+        self._setbacks[number] = _Setback(count, self._loop.time() + _pause_s(count))
 
     def _urgent(self) -> Iterator[int]:
         first = self.applying_waits.segments if self.applying_waits is not None else []
         return filter(self._is_free, [*first, *self._wanted])
+
+    @property
+    def _is_anything_needed(self) -> bool:
+        return any(map(self._in_progress.__contains__, self._wanted))
 
     def _next_in_order(self) -> int | None:
         missing = self._archive.sealed.missing
@@ -230,7 +248,7 @@ class HistoryFetcher:
         return None
 
     async def _run(self, place: int) -> None:
-        """Fetch segments until none is left. The last of the downloads takes only those that requests ask for."""
+        """Fetch segments until none is free. The last of the downloads takes only those that requests have needed."""
         is_urgent, failures = place == _DOWNLOADS, 0
         try:
             while (number := next(self._urgent(), None) if is_urgent else self._next_in_order()) is not None:
@@ -240,12 +258,14 @@ class HistoryFetcher:
                 finally:
                     self._in_progress.discard(number)
                 self._wake()
-                failures = 0 if is_fetched else failures + 1
-                if number in self._wanted:  # Move it to the end, so that it does not block the others if it failed.
-                    self._wanted[number] = self._wanted.pop(number)
-                if failures and (is_urgent or failures >= min(_FAILURES_MAX, len(self._archive.sealed.missing))):
+                if is_fetched:
                     failures = 0
-                    await pause(_RETRY_S)
+                    self._setbacks.pop(number, None)
+                    continue
+                failures += 1
+                self._note_setback(number)
+                if failures % _FAILURES_MAX == 0:
+                    await pause(_pause_s(failures // _FAILURES_MAX))
             self._wake()  # The node may have sealed the last missing segment itself.
             if not self._in_progress and not self._archive.sealed.missing:
                 await self._finish()
@@ -292,7 +312,7 @@ class HistoryFetcher:
         if is_urgent or number in self._wanted:
             return await self._background.finish(self._archive.fill(number, contents))
         async with self._turn:
-            if not self._waiters and (rest_s := self._rests_until_s - self._loop.time()) > 0:
+            if not self._is_anything_needed and (rest_s := self._rests_until_s - self._loop.time()) > 0:
                 await pause(rest_s)
             begun_s, applied_index = self._loop.time(), self._raft.applied_index
             error = await self._background.finish(self._archive.fill(number, contents))
@@ -326,6 +346,7 @@ class HistoryFetcher:
             self._raft.history.is_partial = False
             self._wanted.clear()
             self._failed_s.clear()
+            self._setbacks.clear()
             log_line(logger, logging.INFO, "history is complete", segments=self._archive.segments)
             for listener in self.on_complete:
                 listener()

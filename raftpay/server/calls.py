@@ -19,6 +19,7 @@ from raftpay.errors import (
     TooLargeError,
 )
 from raftpay.server.callers import Caller
+from raftpay.wire.rpc import LACKS_HISTORY
 
 # The following error codes all mean that the request had no effect.
 NOT_LEADER: Final = "not_leader"
@@ -35,6 +36,8 @@ PROTOCOL: Final = "protocol"
 BAD_TOKEN: Final = f"{FORBIDDEN}/token"
 UNSUPPORTED: Final = f"{INVALID}/unsupported"
 QUOTA: Final = f"{INVALID}/quota"
+WRITE_LACKS_HISTORY: Final = f"{OVERLOADED}/{LACKS_HISTORY}"
+QUERY_LACKS_HISTORY: Final = f"{UNAVAILABLE}/{LACKS_HISTORY}"
 # With this code the request may have taken effect, or still may.
 UNKNOWN: Final = "unknown"
 

@@ -2,10 +2,7 @@
 
 Entries are applied in order, so one that waited for a segment would stall every payment behind it. Instead, each write
 first reads what applying it would read (`Ledger.rehearse`). Most need nothing, and pass without delay. Any other is
-held aside while its segments are fetched first. If that takes too long, it is refused as not executed, and keeps its
-ids. The client sends it again, and its segments stay first in line meanwhile.
-
-The writes of one connection keep their order. So later ones wait behind a held write, which then gets little time.
+refused as not executed, and keeps its ids. The client sends it again, and its segments are fetched first meanwhile.
 """
 
 import asyncio
@@ -20,19 +17,15 @@ from msgspec.structs import replace
 from raftpay.config import LimitsConfig
 from raftpay.errors import HistoryMissingError, StorageError
 from raftpay.ledger.command_codec import decode_command, read_command
-from raftpay.ledger.slices import DiskJob, HistoryWait, Slices
+from raftpay.ledger.slices import DiskJob, Slices
 from raftpay.ledger.types import Command
 from raftpay.replica.replica import Replica
-from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection
+from raftpay.server.calls import OVERLOADED, UNAVAILABLE, WRITE_LACKS_HISTORY, Call, CallerConnection
 from raftpay.server.requests import CheckedRequest, build_command, with_caller
 
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
 
-# A write waits for history at most this long, and at most half of `request_timeout_s`.
-HOLD_S: Final = 2.0
-# A write waits at most this long behind other writes of its connection that wait for history.
-BEHIND_S: Final = 0.1
 _DONE: Final = object()
 
 
@@ -50,11 +43,8 @@ class _HeldWrite:
     call: Call
     request: CheckedRequest
     is_single: bool
-    arrived_s: float
     # The reads that remain to be tried, or None if they have not begun.
     steps: Slices[None] | None = None
-    # The missing segments that the write is waiting for, or None if it is not.
-    wait: HistoryWait | None = None
 
 
 class HistoryGate:
@@ -65,7 +55,6 @@ class HistoryGate:
     ) -> None:
         self._replica, self._limits, self._enqueue = replica, limits, enqueue
         self._loop = asyncio.get_running_loop()
-        self._hold_s = min(HOLD_S, limits.request_timeout_s / 2)
         # The writes of each connection that have not passed yet, in order. Only the first is being examined.
         self._held: dict[CallerConnection, deque[_HeldWrite]] = {}
         self._count = self._size_bytes = 0
@@ -81,23 +70,16 @@ class HistoryGate:
                 OVERLOADED, "too many writes wait for history that this node is still fetching; try again later"
             )
             return
-        writes.append(_HeldWrite(call, request, is_single, self._loop.time()))
+        writes.append(_HeldWrite(call, request, is_single))
         self._count, self._size_bytes = self._count + 1, self._size_bytes + request.size_bytes
         if len(writes) == 1:
             self._advance(writes[0])
-        elif len(writes) == 2 and (wait := writes[0].wait) is not None:
-            self._replica.fetcher.shorten(wait, self._until_s(writes))
 
     @property
     def _is_full(self) -> bool:
         """Return whether the held writes take half as much room as the queue of writes may."""
         limits = self._limits
         return 2 * self._count > limits.queue_requests_max or 2 * self._size_bytes > limits.queue_bytes_max
-
-    def _until_s(self, writes: deque[_HeldWrite]) -> float:
-        """Return the time at which the first of a connection's writes must stop waiting for history."""
-        until_s = self._loop.time() if self._is_full else writes[0].arrived_s + self._hold_s
-        return min(until_s, writes[1].arrived_s + BEHIND_S) if len(writes) > 1 else until_s
 
     def _advance(self, write: _HeldWrite) -> None:
         """Go on with the first write of a connection, and then with the following ones, until one has to wait."""
@@ -119,7 +101,7 @@ class HistoryGate:
         try:
             step = next(write.steps, _DONE)
         except HistoryMissingError as error:
-            write.call.refuse(OVERLOADED, f"{error}. Nothing was written: send it again, with the same ids")
+            write.call.refuse(WRITE_LACKS_HISTORY, f"{error}. Nothing was written: send it again, with the same ids")
             return True
         except StorageError as error:
             write.call.refuse(UNAVAILABLE, f"nothing was written, because this node cannot read its history: {error}")
@@ -127,9 +109,6 @@ class HistoryGate:
         if step is _DONE:
             self._enqueue(write.call, write.request, write.is_single)
             return True
-        write.wait = step if isinstance(step, HistoryWait) else None
-        if write.wait is not None:
-            write.wait.until_s = self._until_s(writes)
         if isinstance(step, DiskJob):
             self._replica.jobs.run(step, partial(self._advance, write))
         else:

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Final
 from raftpay.config import LimitsConfig
 from raftpay.errors import HistoryMissingError, RaftError, StorageError
 from raftpay.lease_clock import LeaseClock
-from raftpay.ledger.slices import DiskJob, HistoryWait, LongWork, RunJob
+from raftpay.ledger.slices import DiskJob, LongWork, RunJob
 from raftpay.log import log_line
-from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call, CallerConnection, RefusalSender
+from raftpay.server.calls import OVERLOADED, QUERY_LACKS_HISTORY, UNAVAILABLE, Call, CallerConnection, RefusalSender
 from raftpay.server.payment_priority import SLICE_S, PaymentPriority
 from raftpay.wire.fair_share import FairShare
 
@@ -41,9 +41,6 @@ _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
 # At most this many of a caller's queries with more than LIGHT_ROWS_MAX rows run at the same time.
 HEAVY_MAX: Final = 4
-# The queries of a connection wait this long in all for missing history. Its other queries, and the payments of a
-# limited caller, wait behind them.
-HISTORY_WAIT_S: Final = 0.25
 # All waiting reads together can be as large as _LONGEST_MAX messages of the maximum size. A read of up to
 # _SHORT_BYTES_MAX is exempt from that limit.
 _LONGEST_MAX: Final = 4
@@ -66,8 +63,6 @@ class QueryScheduler:
         self._ready: dict[str, deque[CallerConnection]] = {}
         # For each caller, the connections whose next query may load many rows. Only the first HEAVY_MAX of them run.
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
-        # For each connection whose queries have met missing history, the time until which they may wait for it.
-        self._history_until_s: dict[CallerConnection, float] = {}
         # For each kind of long work, the queries that have left their connection's queue for it. Only the first runs.
         self._long: defaultdict[LongWork, deque[PendingQuery]] = defaultdict(deque)
         self._is_due = False
@@ -120,7 +115,7 @@ class QueryScheduler:
                 self.update_counts(call, -1)
                 if call.is_open:
                     call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        for table in (self._queues, self._long, self._ready, self._heavy, self._history_until_s):
+        for table in (self._queues, self._long, self._ready, self._heavy):
             table.clear()
 
     def _answer_some(self) -> None:
@@ -142,9 +137,6 @@ class QueryScheduler:
                 step = self._run_step(queue[0])
             if step is _DONE:
                 self._finish(queue)
-            elif isinstance(step, HistoryWait):
-                step.until_s = self._history_until_s.setdefault(connection, self._loop.time() + HISTORY_WAIT_S)
-                self._run_job(step, partial(self._make_ready, name, connection))
             elif isinstance(step, LongWork):
                 self._set_aside(step, queue[0])
                 self._finish(queue)
@@ -176,7 +168,6 @@ class QueryScheduler:
             self._start(queue[0])
         else:
             del self._queues[call.connection]
-            self._history_until_s.pop(call.connection, None)
 
     def _set_aside(self, work: LongWork, query: PendingQuery) -> None:
         self._long[work].append(query)
@@ -191,8 +182,6 @@ class QueryScheduler:
         self.slice_count += 1
         while queue := self._long.get(work):
             step = self._run_step(queue[0])
-            if isinstance(step, HistoryWait):
-                step.until_s = self._loop.time() + HISTORY_WAIT_S
             if isinstance(step, DiskJob):
                 self._run_job(step, partial(self._run_long, work))
                 return
@@ -217,7 +206,7 @@ class QueryScheduler:
     def _fail_query(self, call: Call, error: Exception) -> None:
         if isinstance(error, HistoryMissingError):
             if call.is_open:
-                call.refuse(UNAVAILABLE, f"{error}. Ask another node, or try again")
+                call.refuse(QUERY_LACKS_HISTORY, f"{error}. Ask another node, or try again")
             return
         if isinstance(error, StorageError):
             log_line(logger, logging.ERROR, "query failed: corrupt data", error=str(error))

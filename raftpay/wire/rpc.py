@@ -98,6 +98,10 @@ class RpcRequest(Struct, array_like=True, tag=0, frozen=True):
     params: Raw
 
 
+# The reason of a refusal that concerns only this request: it needs history that the node is still fetching.
+LACKS_HISTORY: Final = "history"
+
+
 class RpcError(Struct, frozen=True):
     """Tells a client why its request has no result."""
 
@@ -108,7 +112,7 @@ class RpcError(Struct, frozen=True):
     # With "not_leader", the leader's client address ("host:port") if it is known.
     leader: str | None = None
     # If the request can never succeed, `reason` is a fixed word that says why, and `field` names the invalid argument.
-    # Older releases send neither.
+    # Older releases send neither. A request that can succeed later has no reason, or LACKS_HISTORY.
     reason: str = ""
     field: str = ""
     # If a change feed cursor was lost in a restore, this is the cursor and sequence number of the last surviving event.

@@ -9,6 +9,7 @@ import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -23,10 +24,10 @@ from raftpay.backup.repository import HISTORY, BackupRepository, open_backups, o
 from raftpay.backup.retention import expire
 from raftpay.client import AsyncClient, NotCommitted
 from raftpay.config import ClusterConfig, parse, render_local
-from raftpay.errors import ConfigError, CorruptionError
+from raftpay.errors import ConfigError, CorruptionError, HistoryMissingError, StorageError
 from raftpay.failover import fence, standby, takeover
 from raftpay.failover.host_restore import HostRestore
-from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.failover.quorum_loss import execute_plan, make_plan, survey_disks, surviving_ledger
 from raftpay.failover.restore import RestoreSummary, restore, restore_into
 from raftpay.history.missing import is_partial
 from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
@@ -34,9 +35,15 @@ from raftpay.local.ports import free_pairs
 from raftpay.replica import history_fetcher
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME, has_history_source, save_history_source
+from raftpay.storage.marker_files import (
+    HISTORY_KEY_NAME,
+    HISTORY_SOURCE_NAME,
+    forget_history_source,
+    has_history_source,
+    save_history_source,
+)
 from raftpay.storage.overlay import OverlayDisk
-from raftpay.storage.snapshots import SnapshotStore, has_summaries
+from raftpay.storage.snapshots import SnapshotStore, StateFile, has_summaries
 from tests.backup.ledgers import BOOTSTRAP_ID, FIRST, SIZES, CountingStore, back_up, batch
 from tests.replica.test_replay import CLUSTER, OPTIONS, content
 from tests.server.cluster import Cluster, cluster_text, run_scenario, until
@@ -231,6 +238,40 @@ def test_a_directory_that_is_set_aside_keeps_no_key_and_can_be_reconciled_with_o
         assert old.replica.ledger.lookup_transfers([OLD.id])[0].amount == OLD.amount
 
 
+def half_refilled(backup: Backup, settings: str = "") -> ClusterConfig:
+    """Return a cluster whose directories lack history, and know of no backup, like those of wiped nodes."""
+    config, _, _ = backup.restore(settings)
+    for node in config.nodes.values():
+        forget_history_source(RealDisk(node.data))
+    return config
+
+
+def test_a_disk_that_lacks_history_is_read_with_the_first_backup_that_has_it(backup: Backup) -> None:
+    found, urls = survey_disks([half_refilled(backup).node("n1").data]), ["file:///nowhere", backup.url]
+
+    with surviving_ledger(found, SIZES, identity=backup.folder / "identity", backup_urls=urls) as old:
+        assert old.replica.ledger.lookup_transfers([OLD.id])[0].amount == OLD.amount
+
+
+def test_a_disk_that_lacks_history_is_recovered_only_if_a_backup_has_all_of_it(backup: Backup) -> None:
+    survivor, identity = half_refilled(backup).node("n1").data, backup.folder / "identity"
+    config = parse(cluster_text("", cluster_id=CLUSTER), backup.folder / "recovered" / "cluster.toml")
+    with pytest.raises(ConfigError, match="Give --identity"):
+        make_plan([survivor], SIZES, backup_urls=[backup.url])
+
+    plan = make_plan([survivor], SIZES, identity=identity, backup_urls=[backup.url])
+    backup.hide_history()
+    with pytest.raises(HistoryMissingError, match="cannot all be read from file:"):
+        execute_plan(plan, config, 0, sizes=SIZES, identity=identity)
+    backup.show_history()
+    recovered = execute_plan(plan, config, 0, sizes=SIZES, identity=identity)
+
+    assert recovered.missing_segments > 0
+    with surviving_ledger(survey_disks([config.node("n2").data]), SIZES) as new:
+        assert new.replica.ledger.state_digest() == plan.digest
+        assert new.replica.ledger.lookup_transfers([OLD.id])[0].amount == OLD.amount
+
+
 # ---- the nodes' part
 
 
@@ -277,9 +318,12 @@ def test_a_test_copy_pays_during_an_outage_answers_old_ids_afterwards_and_writes
         async with running(config) as (cluster, client):
             await client.open_books()
             assert await result_of(client, batch(100)[0]) is CreateTransferResult.CREATED
+            await until(lambda: f"the backup in {backup.url}: there is no folder" in problems(cluster))
+            with pytest.raises(NotCommitted, match="still fetching its history") as refusal:
+                await client.create_transfer(OLD, deadline_s=1)
+            assert backup.url not in str(refusal.value)
             with pytest.raises(NotCommitted):
                 await client.lookup_transfers([OLD.id], deadline_s=0.3)
-            await until(lambda: f"the backup in {backup.url}: there is no folder" in problems(cluster))
             waiting = asyncio.gather(result_of(client, OLD), result_of(client, refund("z-refund", batch(20)[0])))
 
             away.rename(backup.target)
@@ -342,6 +386,53 @@ def test_a_node_follows_a_moved_backup_and_removes_a_key_that_a_kill_has_left(ba
 
 def backing_up_to(backup: Backup, url: str) -> str:
     return f'[backup]\ntarget = "{url}"\nkey = "{backup.folder}/key"\ninterval_s = 0.02\n'
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.parametrize("section", ["backup", "standby"])
+def test_a_node_without_peers_fetches_its_history_from_the_backup_of_its_cluster_file(
+    backup: Backup, section: str
+) -> None:
+    following = f'[standby]\nsource = "{backup.url}"\nkey = "{backup.folder}/identity"\n'
+    config = half_refilled(backup, following if section == "standby" else backing_up_to(backup, backup.url))
+
+    async def scenario() -> None:
+        async with running(config, "n1") as (cluster, _):
+            if section == "backup":
+                await until(lambda: f"into this node's data directory, as {HISTORY_KEY_NAME}" in problems(cluster))
+                shutil.copy(backup.folder / "identity", config.node("n1").data / HISTORY_KEY_NAME)
+            await until(lambda: not cluster.nodes["n1"].replica.archive.is_partial)
+            await until_complete(cluster)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.usefixtures("in_process_nodes")
+def test_a_segment_that_cannot_be_fetched_is_tried_ever_less_often_however_many_requests_need_it(
+    backup: Backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history_fetcher, "_RETRY_S", 0.05)
+    config, _, _ = backup.restore(is_copy=True)
+    backup.hide_history()
+    tried_s: list[float] = []
+
+    class EmptySource:
+        name = "an empty source"
+
+        async def fetch(self, file: StateFile) -> bytes:
+            if file.name.startswith("archive/00000000"):
+                tried_s.append(asyncio.get_running_loop().time())
+            raise StorageError("it has nothing")
+
+    async def scenario() -> None:
+        async with running(config, "n1") as (cluster, _):
+            cluster.nodes["n1"].replica.fetcher.sources.append(EmptySource())
+            reader = await cluster.client(cluster.nodes["n1"])
+            while len(tried_s) < 5:
+                assert (await reader.refusal("lookup_transfers", [OLD.id], "local"))[0] == "unavailable"
+
+    run_scenario(scenario)
+    assert all(later - earlier >= 0.045 * 2**count for count, (earlier, later) in enumerate(pairwise(tried_s)))
 
 
 def newest_digest(backup: Backup, url: str) -> tuple[int, str]:

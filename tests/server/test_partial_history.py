@@ -34,11 +34,6 @@ OLD = Transfer("t5", "alice", "bob", 1)
 REFUND = Transfer("refund-1", "", "", None, flags=int(TransferFlag.REVERSAL), target_id="t7")
 
 
-@pytest.fixture(autouse=True)
-def writes_are_held_briefly(monkeypatch):
-    monkeypatch.setattr("raftpay.server.history_gate.HOLD_S", 1.0)
-
-
 def new(number):
     return Transfer(f"new-{number:04}", "alice", "bob", 1)
 
@@ -155,18 +150,18 @@ def test_a_check_passes_only_once_a_refill_is_over(run_cluster):
     run_scenario(scenario)
 
 
-def test_a_leader_without_history_holds_aside_only_the_writes_that_need_it(run_cluster):
+def test_a_leader_without_history_refuses_only_the_writes_that_need_it(run_cluster):
     async def scenario():
         async with refilling(run_cluster) as refill:
             await refill.let_wiped_lead()
             one, other = [await refill.cluster.client(refill.wiped) for _ in range(2)]
 
-            held = one.send_transfers(REFUND)
+            error = (await one.response(one.send_transfers(REFUND))).error
+            assert (error.code, error.reason) == ("overloaded", "history")
+            assert "needs a part that it lacks. Nothing was written" in error.message
             assert await results_of(other, new(1)) == [0]
-            code, message = await one.refusal_of(held)
-            assert (code, "needs a part that it lacks. Nothing was written" in message) == ("overloaded", True)
 
-            # A later write of the same connection passes once the held one is refused, unless it must follow that.
+            # A later write of the same connection passes, unless it must follow the refused one.
             with one.held_back():
                 held = one.send_transfers(OLD)
                 bound = one.send("create_transfers", msgspec.msgpack.encode([new(2)]), held)
@@ -215,6 +210,26 @@ def test_a_node_that_has_handed_leadership_back_is_not_asked_again_at_once(run_c
             partial._handover.tick()
 
             assert partial._handover._task is asked
+
+    run_scenario(scenario)
+
+
+def test_a_new_leader_that_cannot_apply_an_earlier_entry_hands_over_even_to_a_node_that_handed_back(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            await refill.cluster.close_node(refill.other)
+            complete, partial = refill.leader.raft, refill.wiped.raft
+            await refill.let_wiped_lead()
+            partial._handover._partial_next_s = 0.0
+            await until(lambda: complete.is_ready and partial._handover._task.done())
+            assert await results_of(await refill.cluster.client(refill.leader), REFUND) == [0]
+            await until(lambda: partial.history.is_holding_up_log)
+            term = complete.term
+
+            await complete._handover.to_one_of([refill.wiped.name], 10)
+
+            await until(lambda: complete.is_ready and complete.term > term + 1)
+            assert await results_of(await refill.cluster.client(refill.leader), new(1)) == [0]
 
     run_scenario(scenario)
 
