@@ -100,8 +100,8 @@ CONDITIONS: Final = {
         "{node} takes no payments",
         Alert("RefusesPayments", "30s", "raftpay_is_refusing == 1"),
         "Remove the cause that it reports; the runbook has a line for each. Keep every data directory.",
-        when="It leads, but disks are full, its lease has ended, a synchronous backup waits for its target, or the "
-        "clocks disagree.",
+        when="It leads, but disks are full, too few members can store a payment, its lease has ended, a synchronous "
+        "backup waits for its target, or the clocks disagree.",
         effect=STOPPED,
         exit_code=3,
         is_critical=True,

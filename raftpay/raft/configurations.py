@@ -8,6 +8,9 @@ A configuration names each member's incarnation, the random id of the data direc
 acknowledgements. A replaced disk has a new incarnation, so its node starts over as a learner. It votes again once it
 has caught up.
 
+Losing its vote does not take a node out of the cluster's size (`regular_members`). An entry commits only when a majority
+of that size has it, so the learners' disks are needed if few voters are left. A new node counts once it has caught up.
+
 The cluster writes its log in the lowest command version that the configuration lists. An operator can hold back an
 upgrade, which keeps the old version so that the nodes can return to their old release:
 1. A node that holds back the upgrade announces the old version in its hello. A leader of any release records that
@@ -56,9 +59,10 @@ class Member(Struct, frozen=True, array_like=True):
     client: str
     # False for a learner, which receives the log but does not count towards a majority.
     is_voter: bool
-    # The random id of the node's data directory, or 0 until the node has first connected.
+    # The random id of the node's data directory, or 0 until the node has joined.
     incarnation: int
-    # The newest command version that the node can apply.
+    # The newest command version that the node can apply, or 0 until a node that was added has joined. A spare joins
+    # when it connects, and any other new node when it has caught up.
     command_version: int
     # True for a spare, which has no vote until it replaces a failed voter. A voter that is being replaced is marked as
     # a spare first, and loses its vote in the next configuration.
@@ -146,8 +150,21 @@ def voters(members: Members) -> list[str]:
 
 
 def intended_voters(members: Members) -> list[str]:
-    """Return the members that are meant to vote: all that are not spares and have connected at least once."""
+    """Return the members that are meant to vote: all that are not spares and have joined."""
     return [name for name, member in members.items() if member.incarnation and not member.is_spare]
+
+
+def is_joining(member: Member) -> bool:
+    """Return whether this node was added as a future voter, and has yet to catch up for the first time."""
+    return not member.is_spare and member.command_version == 0
+
+
+def regular_members(members: Members) -> list[str]:
+    """Return the members that make up the cluster's size, whether or not they have a vote now.
+
+    These are the intended voters, and the nodes of a restored cluster that have not connected yet.
+    """
+    return [name for name, member in members.items() if not member.is_spare and not is_joining(member)]
 
 
 def new_member(peer: str, client: str, *, is_spare: bool = False, zone: str = "", replaces: str = "") -> Member:

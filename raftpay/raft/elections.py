@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError
-from raftpay.raft.configurations import voters
+from raftpay.raft.configurations import regular_members, voters
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog
 from raftpay.raft.membership import Membership
@@ -192,8 +192,8 @@ class Elections:
         self._state.forget_leader()
         self._reads.abandon(None)
         self._restart_timer()
-        # A node leads unasked only if it is the only member. Any other member could know of a newer ledger.
-        if not self._membership.others and self._membership.is_majority(()):
+        # The only voter leads unasked only in a cluster of one. In a larger one, it could commit nothing alone.
+        if self._membership.is_majority(()) and len(regular_members(self._membership.members)) == 1:
             self._lead_alone("member")
             return []
         return self._ask_for_pre_votes() if self._may_campaign() else []

@@ -21,6 +21,7 @@ from raftpay.raft.configurations import (
     check_no_idle_spare,
     encode_members,
     intended_voters,
+    is_joining,
     updated_from_hellos,
     voters,
     with_member,
@@ -162,14 +163,15 @@ class MemberChanges:
         members, met = self._membership.members, self._membership.in_touch()
         if self._state.leader is not None and self._membership.is_learner:
             return with_voter(members, self._state.leader)  # A learner that won an election becomes a voter at once.
-        changed = updated_from_hellos(members, met)
+        joined = {name: hello for name, hello in met.items() if name in members and self._has_joined(name)}
+        changed = updated_from_hellos(members, joined)
         if changed is not None:
             # Propose a member's new disk or version only if it can commit. Stuck, it would bar the old disk's vote.
             return self._if_committable(changed)
         for name, member in members.items():
-            if member.is_voter or member.incarnation == 0 or name not in self._membership.heard:
+            if member.is_voter or name not in self._membership.heard:
                 self._rounds.pop(name, None)
-            elif not member.is_spare and self._is_fit_to_vote(name):
+            elif member.incarnation and not member.is_spare and self._is_fit_to_vote(name):
                 return with_voter(members, name)
         if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
             # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
@@ -177,6 +179,11 @@ class MemberChanges:
         return self._as_asked(members) or self._spares.look(
             self._replication.followers, self._state.commit_index, now()
         )
+
+    def _has_joined(self, name: str) -> bool:
+        """Return whether a connected member may be recorded with its disk. That makes a new node count for the size."""
+        is_new = is_joining(self._membership.members[name])
+        return not is_new or self._has_caught_up(name, self._log.journal.last_index, now())
 
     def _demoted(self, members: Members, name: str) -> Members | None:
         """Return the configuration in which the replaced member `name` no longer votes, or None if that must wait.

@@ -10,13 +10,13 @@ learner. Watermarks survive restarts: they are saved whenever a leader and a fol
 """
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from raftpay.errors import DiskFullError
 from raftpay.raft import configurations
-from raftpay.raft.configurations import SPARES_VERSION, Members, voters
+from raftpay.raft.configurations import SPARES_VERSION, Members, regular_members, voters
 from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
@@ -80,6 +80,8 @@ class Membership:
         self._counted: frozenset[str] = frozenset()
         self._counts_self = False
         self._voters_count = 0
+        # An entry must be on this many disks before it commits: a majority of the cluster's size.
+        self.copies_min = 1
         # The newest command version that every member can apply now, and the highest in any configuration in the log.
         self.command_version = self._reached_version = 0
 
@@ -196,6 +198,7 @@ class Membership:
         earlier = map(configurations.version_of, self._log.configurations.since(0))
         self._reached_version = max([self.command_version, *earlier])
         self._voters_count = len(voting)
+        self.copies_min = len(regular_members(self.members)) // 2 + 1
         self._counts_self = (
             self._name in voting and self.members[self._name].incarnation == self._log.hard_state.incarnation
         )
@@ -247,6 +250,19 @@ class Membership:
         needed = self._voters_count // 2 + 1
         reached.sort()
         return reached[-needed] if len(reached) >= needed else 0
+
+    @property
+    def needs_learners(self) -> bool:
+        """Return whether so many members have lost their votes that a majority of the voters has too few disks."""
+        return self.copies_min > self._voters_count // 2 + 1
+
+    def stored_by_majority(self, own: int, others: Sequence[tuple[str, int]]) -> int:
+        """Return the highest log index that a majority of the voters has, and that is on `copies_min` disks."""
+        index = self.reached_by_majority(own, others)
+        if not self.needs_learners:
+            return index
+        stored = sorted([own, *(number for _, number in others)])
+        return min(index, stored[-self.copies_min])
 
     def measured(self, peer: str, round_trip_us: int) -> None:
         """Record a heartbeat's round trip to a peer, and scale the timeouts to the time in which a majority answers."""

@@ -332,6 +332,11 @@ class RaftNode:
         full = self._engine.full_disks.blocking
         return describe_full_disks(full) if full else ""
 
+    @property
+    def missing_copies(self) -> list[str]:
+        """Return the members that cannot store a write now, if that leaves this leader too few disks to commit one."""
+        return self._engine.replication.missing_copies()
+
     def propose(self, payload: bytes) -> asyncio.Future[object]:
         """Append an entry, and return a future for the result of applying it.
 

@@ -146,7 +146,20 @@ class Replication:
     def quorum_index(self) -> int:
         """Return the highest index that a majority has fsynced. The leader too counts only what it has fsynced."""
         matches = [(peer, progress.match_index) for peer, progress in self.followers.items()]
-        return self._membership.reached_by_majority(self._log.journal.synced_index, matches)
+        return self._membership.stored_by_majority(self._log.journal.synced_index, matches)
+
+    def missing_copies(self) -> list[str]:
+        """Return the followers that cannot store a new entry now, if the others are too few to commit it. Else []."""
+        membership = self._membership
+        if not membership.needs_learners:
+            return []  # Without a majority of the voters, this node does not stay the leader.
+        horizon_s = now() - 2 * membership.timeouts.election_timeout_max_s
+        unable = [
+            peer
+            for peer, progress in self.followers.items()
+            if peer not in self._state.reached or progress.heard_s < horizon_s or self.needs_snapshot(peer)
+        ]
+        return unable if 1 + len(self.followers) - len(unable) < membership.copies_min else []
 
     def committed(self) -> int:
         """Return the new commit index, or 0 if the commit index cannot advance."""

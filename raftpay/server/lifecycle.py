@@ -150,9 +150,14 @@ class Lifecycle:
             raise LedgerClosedError(refusal)
 
     def outage_cause(self) -> str:
-        """Return why the backup or the host keeps an open ledger from taking writes and what to do, or ""."""
+        """Return why the members, the backup or the host keep an open ledger from taking writes, or ""."""
         if not self._machine.epoch.is_open:
             return ""
+        if missing := self._raft.missing_copies:
+            return (
+                f"too few members can store a payment, because these are down or being refilled: {', '.join(missing)}. "
+                "Start them. Payments resume by themselves once a majority has caught up"
+            )
         return (self._fence is not None and self._fence.refusal) or self.mode.refusal or self._host.host_refusal()
 
     def waits_for_target(self) -> bool:

@@ -3,6 +3,7 @@
 import pytest
 
 from raftpay.errors import MembershipError, NotLeaderError
+from raftpay.lab.sim.disk import SimDisk
 from raftpay.raft.configurations import decode_members, new_member
 from raftpay.raft.engine import FOLLOWER, LEADER
 from raftpay.raft.messages import AppendReply, Vote
@@ -123,6 +124,69 @@ def test_the_old_disk_of_a_node_that_comes_back_learns_like_an_empty_one(lab: La
 
     assert lab.members["n3"].engine.membership.counts_self
     assert len(lab.members["n1"].journal.indexes_starting_with(0x10)) == 4
+
+
+def demote(lab: Lab, name: str) -> None:
+    """Replace a node's disk, and let the leader n1 take its vote before any entry reaches it."""
+    lab.kill(name)
+    lab.disks[name] = SimDisk(seed=lab.random.getrandbits(30))
+    lab.start(name)
+    lab.connect(name, "n1")
+    lab.run_s(0.1)
+    assert name not in voters(lab, "n1")
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_a_majority_of_the_members_must_store_an_entry_however_few_vote(clock: Clock, size: int) -> None:
+    lab = Lab(clock, size=size)
+    engine = lab.elect("n1")
+    demote(lab, "n2")
+    demote(lab, "n3")
+    if size == 5:
+        lab.isolate("n4")
+    lab.propose(b"money")
+    lab.run_s(3.0)
+
+    assert engine.role == LEADER
+    assert lab.acknowledged == []
+    assert engine.replication.missing_copies() == (["n2", "n3"] if size == 3 else ["n2", "n3", "n4"])
+
+    lab.connect("n1", "n2")
+    lab.run_s(1.0)
+    assert lab.acknowledged == [b"money"]
+    assert "n2" in voters(lab, "n1")
+    assert engine.replication.missing_copies() == []
+
+
+def test_a_new_node_that_has_not_caught_up_does_not_raise_the_majority(lab: Lab) -> None:
+    engine = lab.elect("n1")
+    add(lab, "n4")
+    lab.settle()
+    lab.join("n4")
+    lab.isolate("n3")
+    lab.disconnect("n1", "n4")
+    lab.run_s(0.5)
+    lab.propose(b"money")
+    lab.settle()
+
+    assert "n4" in engine.membership.heard
+    assert lab.acknowledged == [b"money"]
+
+
+def test_the_only_voter_leads_again_although_a_new_node_never_came(clock: Clock) -> None:
+    lab = Lab(clock, size=1)
+    lab.run_s(2.0)
+    add(lab, "n2")
+    lab.settle()
+    lab.kill("n1")
+    lab.start("n1")
+
+    lab.run_s(2.0)
+    lab.propose(b"money")
+    lab.settle()
+
+    assert members(lab, "n1") == ["n1", "n2"]
+    assert lab.acknowledged == [b"money"]
 
 
 # ---- one more, one less ----------------------------------------------------------------------------------------------
