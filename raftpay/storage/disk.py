@@ -140,19 +140,22 @@ class RealFile:
     def pread(self, size: int, offset: int) -> bytes:
         done = 0
         try:
-            data = os.pread(self._fd, size, offset)
+            data = self._read(size, offset)
             if len(data) == size or not data:
                 return data
             parts = [data]
             # Keep reading after a short read. It may have stopped at a bad sector, which only the next read reports.
             while data and (done := sum(map(len, parts))) < size:
-                data = os.pread(self._fd, size - done, offset + done)
+                data = self._read(size - done, offset + done)
                 parts.append(data)
             return b"".join(parts)
         except OSError as error:
             if error.errno in syscalls.UNREADABLE:
                 raise unreadable_error(self.name, offset + done, str(error.strerror)) from error
             raise storage_error(error, f"reading {self.name} at byte {offset}") from error
+
+    def _read(self, size: int, offset: int) -> bytes:
+        return os.pread(self._fd, size, offset)
 
     def pwrite(self, data: bytes, offset: int) -> None:
         try:
@@ -214,23 +217,22 @@ class RealFile:
 
 
 class UncachedFile(RealFile):
-    """A file whose reads bypass the kernel's page cache.
+    """A file whose reads bypass the kernel's page cache, which would hide a corrupt sector.
 
-    Cached pages are dropped before each read, because they would hide a corrupt sector. They are dropped again after
-    the read, so that scrubbing does not push useful data out of the cache. Dirty pages stay cached.
+    If the file system has no direct reads, the whole file is dropped from the cache first. Dropping only the range that
+    is read would not do, because the kernel keeps a large page of which any part lies outside that range.
     """
 
-    __slots__ = ()
+    __slots__ = ("_is_direct",)
 
-    def pread(self, size: int, offset: int) -> bytes:
-        self._drop(size, offset)
-        data = super().pread(size, offset)
-        self._drop(size, offset)
-        return data
+    def __init__(self, fd: int, name: str) -> None:
+        super().__init__(fd, name)
+        self._is_direct = syscalls.try_bypass_cache(fd)
+        if not self._is_direct:
+            syscalls.drop_cached(fd, 0, 0)
 
-    def _drop(self, size: int, offset: int) -> None:
-        start, stop = offset - offset % PAGE_BYTES, -(-(offset + size) // PAGE_BYTES) * PAGE_BYTES
-        syscalls.drop_cached(self._fd, stop - start, start)
+    def _read(self, size: int, offset: int) -> bytes:
+        return syscalls.read_direct(self._fd, size, offset) if self._is_direct else super()._read(size, offset)
 
 
 class RealDisk:

@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import mmap
 import os
 import sys
 from contextlib import suppress
@@ -68,6 +69,30 @@ def drop_cached(fd: int, size: int, offset: int) -> None:
     if hasattr(os, "posix_fadvise"):
         with suppress(OSError):
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
+
+
+def try_bypass_cache(fd: int) -> bool:
+    """Make all reads of this descriptor go to the device (O_DIRECT). Return False if the file system cannot do that."""
+    if not hasattr(os, "O_DIRECT"):
+        return False
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_DIRECT)
+        read_direct(fd, 1, 0)
+    except OSError as error:
+        if error.errno in UNREADABLE:
+            return True  # The read has reached the device, and the caller's own read will report the damage.
+        fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_DIRECT)
+        return False
+    return True
+
+
+def read_direct(fd: int, size: int, offset: int) -> bytes:
+    """Read like `os.pread` from a descriptor with O_DIRECT, which needs an aligned range and an aligned buffer."""
+    skipped = offset % mmap.PAGESIZE
+    pages = (skipped + size) // mmap.PAGESIZE + bool((skipped + size) % mmap.PAGESIZE)
+    with mmap.mmap(-1, max(1, pages) * mmap.PAGESIZE) as buffer:
+        count = os.preadv(fd, [buffer], offset - skipped)
+        return buffer[skipped : min(count, skipped + size)]
 
 
 def advise_random(fd: int) -> None:

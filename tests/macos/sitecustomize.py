@@ -14,7 +14,8 @@ import sys
 
 MISSING = {
     errno: "EUCLEAN",
-    os: "fdatasync posix_fallocate posix_fadvise POSIX_FADV_DONTNEED sched_getaffinity memfd_create pidfd_open pipe2",
+    os: "fdatasync posix_fallocate posix_fadvise POSIX_FADV_DONTNEED O_DIRECT sched_getaffinity memfd_create "
+    "pidfd_open pipe2",
     resource: "prlimit",
     select: "epoll",
     socket: "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_INFO",

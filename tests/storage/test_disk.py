@@ -3,6 +3,8 @@
 import errno
 import itertools
 import os
+import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
 from raftpay.lab.sim.disk import SimDelays, SimDisk, SimFile
 from raftpay.storage.disk import SECTOR_BYTES, Disk, RealDisk, storage_error
+from raftpay.storage.syscalls import drop_cached
 
 
 @pytest.fixture(params=["real", "simulated"])
@@ -121,6 +124,41 @@ def test_a_real_disk_has_free_room_and_random_numbers(tmp_path: Path) -> None:
 
     assert disk.free_bytes() > 0
     assert len({disk.random_u32() for _ in range(8)}) > 1
+
+
+def test_an_uncached_file_gives_the_same_bytes_at_any_offset(disk: Disk) -> None:
+    data = os.urandom(3 * 4096 + 77)
+    with closing(disk.create("file")) as file:
+        file.pwrite(data, 0)
+
+    with closing(disk.open_uncached("file")) as file:
+        for size, offset in itertools.product([0, 1, 4095, 4096, 4097, 20_000], [0, 1, 4096, 12_300, 12_365, 50_000]):
+            assert file.pread(size, offset) == data[offset : offset + size]
+
+
+def test_an_uncached_file_is_read_from_the_device_although_the_kernel_has_it(tmp_path: Path) -> None:
+    def device_bytes() -> int:
+        return int(re.search(r"^read_bytes: (\d+)", Path("/proc/thread-self/io").read_text(), re.MULTILINE)[1])
+
+    def read_in_parts(file) -> int:
+        before = device_bytes()
+        for offset in range(0, size, 64 << 10):
+            file.pread(64 << 10, offset)
+        return device_bytes() - before
+
+    if not Path("/proc/thread-self/io").exists():
+        pytest.skip("the system does not count reads from devices")
+    disk, size = RealDisk(tmp_path), 4 << 20
+    with closing(disk.create("file")) as file:
+        file.pwrite(os.urandom(size), 0)
+        file.fdatasync()
+        with closing(disk.open_uncached("file")) as uncached:
+            found = read_in_parts(uncached)
+        drop_cached(file._fd, 0, 0)
+        if not read_in_parts(file):
+            pytest.skip("the temporary folder is not on a device")
+
+    assert found >= size
 
 
 def mixtures(*contents: bytes) -> set[bytes]:
