@@ -8,8 +8,9 @@ A configuration names each member's incarnation, the random id of the data direc
 acknowledgements. A replaced disk has a new incarnation, so its node starts over as a learner. It votes again once it
 has caught up.
 
-Losing its vote does not take a node out of the cluster's size (`regular_members`). An entry commits only when a majority
-of that size has it, so the learners' disks are needed if few voters are left. A new node counts once it has caught up.
+Losing its vote does not take a node out of the cluster's size (`regular_members`). An entry commits only when a
+majority of that size has it. So if few voters are left, the learners' disks are needed. A new node counts for the size
+once it has caught up.
 
 The cluster writes its log in the lowest command version that the configuration lists. An operator can hold back an
 upgrade, which keeps the old version so that the nodes can return to their old release:

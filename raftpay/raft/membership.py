@@ -130,7 +130,7 @@ class Membership:
         if self._seen == self._log.configurations.generation:
             return False
         self._seen = self._log.configurations.generation
-        self._count()
+        self.recount()
         return True
 
     def hello(self, receiver: str) -> Hello:
@@ -160,7 +160,7 @@ class Membership:
         self.heard.add(hello.sender)
         self.history.forget(hello.sender)
         self.watermarks.met(hello)
-        self._count()
+        self.recount()
         return before is not None and before.incarnation != hello.incarnation
 
     def in_touch(self) -> dict[str, Hello]:
@@ -185,11 +185,12 @@ class Membership:
     def renew(self) -> None:
         """Give this node's data directory a new random id, so that the node rejoins as a learner."""
         self._log.hard_state.renew()
-        self._count()
+        self.recount()
 
     # ---- who counts
 
-    def _count(self) -> None:
+    def recount(self) -> None:
+        """Derive from the configuration and the hellos whose votes count, and which command version is in force."""
         voting = voters(self.members)
         self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):

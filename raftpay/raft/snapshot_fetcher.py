@@ -203,7 +203,7 @@ class SnapshotFetcher:
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
                 # The corrupt file is already deleted, so `_read` will find it missing and fetch it again.
-                logger.warning("fetched file rejected from=%s error=%s", peer, error)
+                logger.warning("fetched file rejected from=%s error=%s", peer, without_advice(error))
                 self.damaged.setdefault(file.name, set()).add(peer)
                 self.files.send(peer, FileDamaged(file.name))
             elif error is not None:

@@ -24,6 +24,7 @@ from raftpay.log import log_line
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
 from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server import host_stats
 from raftpay.server.data_watch import DataWatch
@@ -155,12 +156,13 @@ class Node:
         clock_ns: Callable[[], int] = time.time_ns,
         sizes: WindowSizes = _SIZES,
         watches_files: bool = True,
+        is_stopping: Callable[[], bool] = lambda: False,
     ) -> "Node":
         """Open the data directory, listen to peers and clients, and take part in the cluster.
 
         `clock_ns` returns nanoseconds since the epoch. `sizes` sets the sizes of history segments, and must always be
         the same on all nodes; only tests change it. Tests that remove files on purpose turn off `watches_files`
-        (data_watch.py).
+        (data_watch.py). `is_stopping` ends the wait for a peer that could replace a damaged file.
 
         Raises ConfigError (a port is taken) and StorageError (the data directory belongs to another node, is in use or
         is corrupt), after closing everything that was opened.
@@ -175,7 +177,8 @@ class Node:
                 config = replace(config, standby=None)
             elif config.standby is None and config.backup and is_standby_of(directory.disk, config.backup.target):
                 config = replace(config, standby=StandbyConfig(config.backup.target, standby_key_path(directory.disk)))
-            replica = Replica.open(directory.disk, _replica_options(config, sizes))
+            repair = StartRepair(directory.disk, _replica_options(config, sizes), options, is_stopping)
+            replica = await repair.open_replica()
             opened.callback(replica.close)
             spare = spare_files(config.limits.connections_max)
             replica.archive.open_max += spare

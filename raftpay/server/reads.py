@@ -31,6 +31,7 @@ from raftpay.wire.fair_share import FairShare
 # RaftNode is imported only for type checking, so that the in-memory test ledger needs no server libraries.
 if TYPE_CHECKING:
     from raftpay.raft.node import RaftNode
+from raftpay.storage.journal_format import without_advice
 
 logger = logging.getLogger("raftpay.node")
 
@@ -209,11 +210,13 @@ class QueryScheduler:
                 call.refuse(QUERY_LACKS_HISTORY, f"{error}. Ask another node, or try again")
             return
         if isinstance(error, StorageError):
-            log_line(logger, logging.ERROR, "query failed: corrupt data", error=str(error))
+            log_line(logger, logging.ERROR, "query failed: corrupt data", error=without_advice(error))
         else:
             logger.error("query failed", exc_info=error)
         if call.is_open:
-            call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {error}")
+            call.refuse(
+                UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {without_advice(error)}"
+            )
 
 
 def _are_light(queue: deque[PendingQuery], name: str) -> bool:

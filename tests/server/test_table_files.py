@@ -1,5 +1,6 @@
 """Real nodes with table files: what they do about damaged and deleted ones, and what a refill fetches."""
 
+import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -7,6 +8,7 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
+from raftpay.errors import CorruptionError
 from raftpay.ledger import Account, AccountRecord, CreateAccountResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
@@ -88,10 +90,48 @@ def test_a_file_that_no_peer_has_is_written_again_from_memory(run_cluster: RunCl
     run_scenario(scenario)
 
 
+async def stop_with_damage(cluster: Cluster, client: Client, damaged: dict[str, int]) -> None:
+    """Compact the logs and stop all nodes. Then damage the file of accounts with the given number on each named one."""
+    await pay_much(client, 0)
+    await until(lambda: all(node.replica.journal.first_index > 2 for node in cluster.nodes.values()))
+    nodes = dict(cluster.nodes)
+    for node in nodes.values():
+        await cluster.close_node(node)
+    for name, number in damaged.items():
+        path = nodes[name].node_config.data / sorted(files_of(nodes[name], "accounts"))[number]
+        path.write_bytes(b"\xff" + path.read_bytes()[1:])
+
+
+COMPACTING = IDLE + "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n"
+
+
+def test_two_starting_nodes_give_each_other_the_file_that_the_other_has_damaged(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, COMPACTING) as (cluster, client):
+            await stop_with_damage(cluster, client, {"n1": 0, "n2": 1})
+
+            await asyncio.gather(cluster.start("n1", sizes=SIZES), cluster.start("n2", sizes=SIZES))
+
+            client = await cluster.client(await cluster.leader())
+            assert not any(await results_of(client, Transfer("last", "alice", "a37", 1)))
+
+    run_scenario(scenario)
+
+
+def test_a_node_that_is_stopped_while_it_waits_for_a_file_names_the_peers_to_start(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, COMPACTING) as (cluster, client):
+            await stop_with_damage(cluster, client, {"n1": 0})
+
+            with pytest.raises(CorruptionError, match=r"\.accounts: .*intact copy: start n2, n3, and then this node"):
+                await cluster.start("n1", sizes=SIZES, is_stopping=lambda: True)
+
+    run_scenario(scenario)
+
+
 def test_deleted_files_come_back_and_a_wiped_node_gets_them_all(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
-        settings = IDLE + "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n"
-        async with filled(run_cluster, settings, watches_files=True) as (cluster, client):
+        async with filled(run_cluster, COMPACTING, watches_files=True) as (cluster, client):
             leader, (node, _) = await cluster.leader(), await cluster.followers()
             data = leader.node_config.data
             shutil.rmtree(data / "tables")

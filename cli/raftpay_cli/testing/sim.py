@@ -194,7 +194,10 @@ def _counted(counts: RunCounts) -> list[tuple[str, str]]:
         ("handovers", f"{counts.asides:,} by sick leaders"),
         ("replacements", f"{counts.replacements:,} by spares"),
         ("starts", f"{counts.starts:,} of nodes, {counts.restarts:,} of them restarts"),
-        ("refusals", f"{counts.refusals:,} starts refused because of a damaged disk"),
+        (
+            "refusals",
+            f"{counts.refusals:,} starts refused because of a damaged disk, {counts.start_repairs:,} repaired",
+        ),
         ("snapshots", f"{counts.snapshots_made:,} taken, {counts.snapshots_installed:,} installed from a leader"),
         ("table files", f"{counts.tables_written:,} written, {counts.tables_fetched:,} fetched from a peer"),
         ("restored", f"{counts.restored:,} states from snapshots, each compared"),

@@ -51,12 +51,15 @@ from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import PeerEvents
 from raftpay.replica.epochs import advance
 from raftpay.replica.replica import ReplicaParts
+from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node, NodeParts
 from raftpay.storage.snapshots import FOLDER
 
 # After stopping this many times for disk damage, a node stays down until its disk is replaced, as its error advises.
 DAMAGE_STOPS_MAX: Final = 3
+# A starting node waits this long for a peer with an intact copy of a file. The product's time is too long for a run.
+PEERS_WAIT_S: Final = 4.0
 # An fsync takes a time in this range, which is long enough that faults often strike while an entry is in flight.
 SYNC_S: Final = (0.0002, 0.03)
 # These message types make up most of the traffic. For speed, `_sending` checks them only against the Raft invariants.
@@ -154,11 +157,36 @@ class SimNode:
                 raise self.world.invariants.trace.violated(
                     "durability", f"{self.name} refuses to start, undamaged: {error}"
                 ) from error
-            self.is_corrupt = True
-            self.world.invariants.counts.refusals += 1
-            self.end(why=f"refuses to start: {error}")
+            process.loop.create_task(self._repair(process, error))
         except StorageError as error:  # The disk is too full to start, and the cluster will try again later.
             self.end(why=str(error))
+
+    async def _repair(self, process: SimProcess, error: CorruptionError) -> None:
+        """Ask the peers for damaged files, and end the process. A real one would open the disk again by itself."""
+        world = self.world
+
+        def links(options: RaftOptions, events: PeerEvents) -> SimLinks:
+            return SimLinks(world.network, world.network.attach(process.loop, options, events), lambda *_: None)
+
+        options = self._raft_options(process)
+        repair = StartRepair(self.disk, world.settings.replica, options, lambda: False, links, PEERS_WAIT_S)
+        try:
+            await repair.repair(error)
+        except CorruptionError as refusal:
+            world.schedule.after(0.0, self._end_if_running, process, f"refuses to start: {refusal}", True)
+        except StorageError as failure:
+            world.schedule.after(0.0, self._end_if_running, process, str(failure), False)
+        except PowerLossError:
+            return  # `after_iteration` ends the process.
+        else:
+            world.invariants.counts.start_repairs += 1
+            world.schedule.after(0.0, self._end_if_running, process, "has repaired a file", False)
+
+    def _end_if_running(self, process: SimProcess, why: str, is_corrupt: bool) -> None:
+        if self.process is process:
+            self.is_corrupt = is_corrupt
+            self.world.invariants.counts.refusals += is_corrupt
+            self.end(why=why)
 
     def begins(self, activity: str) -> None:
         """Fire the fault, if any, that is waiting for this node to start the named activity."""
@@ -207,10 +235,10 @@ class SimNode:
     def _host(self, process: SimProcess) -> ThreadHost:
         return ThreadHost(self.world.schedule, self.world.rng, process.loop, partial(self.after_iteration, process))
 
-    def _join(self, process: SimProcess) -> None:
-        world, loop = self.world, process.loop
+    def _raft_options(self, process: SimProcess) -> RaftOptions:
+        world = self.world
         known = {name: peer_address(name) for name in [*world.names, self.name]}
-        options = RaftOptions(
+        return RaftOptions(
             self.name,
             CLUSTER,
             known,
@@ -225,6 +253,9 @@ class SimNode:
             step_aside_s=STEP_ASIDE_S,
         )
 
+    def _join(self, process: SimProcess) -> None:
+        world, loop = self.world, process.loop
+        options = self._raft_options(process)
         timing_checker = process.timing_checker = TimingChecker(options, world.invariants.trace, loop.reading)
         asides = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
 

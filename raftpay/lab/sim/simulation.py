@@ -180,13 +180,17 @@ class Simulation:
             # With a failover, spread the requests over more time, so that enough of them come after the takeover.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
         )
+        self._extend_workload()
+        self._fault_rng = random.Random(rng.getrandbits(64))
+        self._draw_faults(FIRST_FAULT_S + (network.CALM_S if drawn else 0.0))
+
+    def _extend_workload(self) -> None:
+        run, sockets = self.plan, self.sockets
         self.workload.split_lists(run.seed, sockets, self.trace)
         self.workload.add_applications(run.seed, sockets, self.trace)
         if run.may_use_cards:
             self.workload.add_cards(run.seed)
             self.workload.add_accountant(run.seed, sockets, self.trace)
-        self._fault_rng = random.Random(rng.getrandbits(64))
-        self._draw_faults(FIRST_FAULT_S + (network.CALM_S if drawn else 0.0))
 
     def _draw_faults(self, first_s: float) -> None:
         run = self.plan

@@ -29,6 +29,8 @@ class RunCounts(msgspec.Struct):
     restarts: int = 0
     # The number of times that a node refused to start because its disk was damaged.
     refusals: int = 0
+    # The number of times that a starting node fetched damaged files from a peer.
+    start_repairs: int = 0
     snapshots_made: int = 0
     # The number of table files that snapshots have written, and that nodes have fetched from peers.
     tables_written: int = 0
