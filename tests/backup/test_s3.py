@@ -1,5 +1,6 @@
 """Every reply of S3 is read as its documentation says: the real client against a scripted server."""
 
+import itertools
 import json
 import os
 import re
@@ -202,6 +203,28 @@ def test_a_store_that_replaces_objects_is_refused_each_time(store: ObjectStore, 
     for _ in range(2):
         with pytest.raises(ConfigError, match="ignores `If-None-Match"):
             check_put_new(store)
+
+
+@pytest.mark.parametrize("call", ["put_new", "get", "has", "list"])
+def test_a_request_whose_answer_is_lost_is_sent_again_long_before_its_timeout(
+    store: ObjectStore, scripted_s3: ScriptedS3, call: str
+) -> None:
+    store.put_new("log/1", b"one")
+    usual, *_ = [CALLS[call](store) for _ in range(5)]
+    turns, hanging = itertools.count(), []
+
+    def hang_once(request: Request) -> Reply | None:
+        if next(turns):
+            return None
+        hanging.append(request)
+        scripted_s3.is_closed.wait(30)
+        hanging.clear()
+        return error(403, "AccessDenied")
+
+    scripted_s3.script = hang_once
+
+    assert CALLS[call](store) == usual
+    assert hanging
 
 
 def test_silence_ends_small_requests_but_not_a_large_upload(

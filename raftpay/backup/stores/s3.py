@@ -6,8 +6,9 @@ AWS_REGION and AWS_ENDPOINT_URL. Objects are small enough (backup/objects.py) to
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import urlsplit
@@ -17,10 +18,12 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from raftpay.backup.stores.bucket import NOT_S3, S3ReplyError
+from raftpay.backup.stores.hedging import HedgedRequests
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import ConfigError
 
 if TYPE_CHECKING:
+    from obstore import ObjectMeta
     from obstore.store import ClientConfig, S3Config
 
 # A request times out after this many seconds, which is enough for an object of 8 MiB over a slow link.
@@ -74,24 +77,31 @@ class S3Requests:
         self._bucket, self._prefix = bucket, prefix
         self._clients: dict[tuple[bool, bool], S3Store] = {}
         self._usual = self._client(is_large=False, has_checksum=True)
+        self._puts = HedgedRequests()
+        self._gets = HedgedRequests()
+        self._listings = HedgedRequests()
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
         is_large = len(data) > _SMALL_BYTES_MAX
         client = self._client(is_large=is_large, has_checksum=has_checksum)
+        # A repeated write is safe, as no object is replaced. If it is the one that loses, the store answers 412 or 409.
+        create = partial(obstore.put, client, name, data, mode="create")
         try:
-            _send(lambda: obstore.put(client, name, data, mode="create"))
+            _send(create, None if is_large else self._puts)
         except S3ReplyError as error:
-            # Retry a small write that timed out, which obstore does not do. It is safe, as no object is replaced.
+            # Retry a small write that timed out, which obstore does not do.
             if is_large or _TIMED_OUT not in str(error):
                 raise
-            _send(lambda: obstore.put(client, name, data, mode="create"))
+            _send(create, self._puts)
 
     def get(self, name: str) -> bytes:
-        return _send(lambda: _body(obstore.get(self._usual, name)))
+        # Only the wait for the reply's header is hedged, because a large body takes long in any case.
+        found = _send(lambda: obstore.get(self._usual, name), self._gets)
+        return _send(lambda: _body(found))
 
     def peek(self, name: str) -> None:
         try:
-            _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})))
+            _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})), self._gets)
         except S3ReplyError as error:
             # Fall back to reading the whole object if it is empty, or if the server does not support range requests.
             if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and _NO_RANGE not in str(error):
@@ -101,11 +111,16 @@ class S3Requests:
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
         # A directory bucket (S3 Express) lists names unsorted, so all names are fetched as a single page.
         size = _ALL_KEYS if self._bucket.endswith(("--x-s3", "--xa-s3")) else _PAGE_KEYS
-        stream = obstore.list(
-            self._usual, folder, offset=f"{folder}/{_start(after)}" if after else None, chunk_size=size
-        )
-        while page := _send(lambda: next(stream, None)):
+        offset = f"{folder}/{_start(after)}" if after else None
+
+        def begin() -> tuple[Iterator["Sequence[ObjectMeta]"], "Sequence[ObjectMeta] | None"]:
+            stream = obstore.list(self._usual, folder, offset=offset, chunk_size=size)
+            return stream, next(stream, None)
+
+        stream, page = _send(begin, self._listings)
+        while page:
             yield {each["path"]: each["size"] for each in page}
+            page = _send(lambda: next(stream, None))
 
     def delete(self, name: str) -> None:
         _send(lambda: obstore.delete(self._usual, name))
@@ -180,10 +195,10 @@ def _body(found: "obstore.GetResult") -> bytes:
     return bytes(found.bytes())
 
 
-def _send(request: Callable[[], _Answer]) -> _Answer:
+def _send(request: Callable[[], _Answer], hedged: HedgedRequests | None = None) -> _Answer:
     """Run an S3 request on another thread and return its result, because obstore ignores Ctrl-C while it waits."""
     try:
-        return parallel_map(lambda _: request(), [None])[0]
+        return parallel_map(lambda _: request(), [None])[0] if hedged is None else hedged.send(request)
     except (BaseError, OSError) as error:
         raise _failure(error) from error
 
