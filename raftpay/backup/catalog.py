@@ -48,6 +48,8 @@ _BLOCKS_AT_ONCE: Final = 10_000
 _OVERLAP_MAX: Final = 65_536
 # Every block has fewer entries than this, so a search for an entry's block need not go on any further.
 _BLOCK_ENTRIES_MAX: Final = 1 << 20
+# The search for a folder's oldest block goes back this many entries at a time.
+_STEP_ENTRIES: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +105,8 @@ def links_agree(one: str, other: str) -> bool:
 class BackupLog:
     """Lists the log blocks in one cluster's backup. All methods raise StorageError.
 
-    Blocks may overlap, and there may be gaps between them.
+    Blocks may overlap, and there may be gaps between them. Every listing begins near the blocks that it needs: in a
+    versioned bucket, expiry leaves millions of delete markers at the start of a folder, and S3 scans them slowly.
     """
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
@@ -141,7 +144,7 @@ class BackupLog:
 
     def unchained(self, index: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks that begin at `index` or later, ordered by first entry."""
-        for name, size in self._names(self._unchained, f"{index:020d}", _UNCHAINED):
+        for name, size in self._names(self._unchained, _padded(index), _UNCHAINED):
             yield LogBlock(int(name[1]), int(name[2]), int(name[3]), f"{self._unchained}/{name[0]}", size_bytes=size)
 
     def since(self, index: int, limit: int | None = None, *, is_chained: bool = False) -> list[LogBlock]:
@@ -167,15 +170,36 @@ class BackupLog:
             limit *= 4
         return blocks if reach_of(blocks, index) >= last else self.with_tail(blocks, index)
 
-    def pages(self) -> Iterator[list[LogBlock]]:
-        """Yield all blocks outside the tail in sorted lists of limited length, beginning with the oldest."""
-        blocks = heapq.merge(self.unchained(0), self.chained(0), key=lambda block: block.last)
+    def whole_tail(self, oldest: int, end: int) -> Iterator[LogBlock]:
+        """Yield the tail from its oldest block on. The log is kept from entry `oldest`, and reaches to about `end`."""
+        is_growing = self._store.list(self._tail, after=_sharded(max(0, end - _STEP_ENTRIES)), limit=1)
+        return self.tail(self._beginning(self._tail, _sharded, end if is_growing else oldest))
+
+    def _beginning(self, folder: str, name_of: Callable[[int], str], near: int) -> int:
+        """Return an index shortly before the folder's oldest block, going back from `near` until a step finds none."""
+        while near > 0:
+            earlier = max(0, near - _STEP_ENTRIES)
+            if all(name >= name_of(near) for name in self._store.list(folder, after=name_of(earlier), limit=1)):
+                break
+            near = earlier
+        return near
+
+    def pages(self, oldest: int) -> Iterator[list[LogBlock]]:
+        """Yield all blocks outside the tail in sorted lists of limited length, beginning with the oldest.
+
+        `oldest` is the index of the oldest snapshot. The blocks that lead up to it are included.
+        """
+        blocks = heapq.merge(
+            self.unchained(self._beginning(self._unchained, _padded, oldest + 1)),
+            self.chained(self._beginning(self._chained, _sharded, oldest)),
+            key=lambda block: block.last,
+        )
         while page := sort_blocks(islice(blocks, _BLOCKS_AT_ONCE)):
             yield page
 
     def _unchained_around(self, index: int, distance_max: int) -> Iterator[LogBlock]:
         """Yield the format 1 blocks, starting early enough to include a block that contains entry `index`."""
-        if self._store.list(self._unchained, after=f"{max(0, index - distance_max):020d}", limit=1):
+        if self._store.list(self._unchained, after=_padded(max(0, index - distance_max)), limit=1):
             for start in _backwards(index, _LOOK_BACK_MIN):
                 blocks = self.unchained(start)
                 first = next(blocks, None)
@@ -269,8 +293,12 @@ def last_fork(blocks: Iterable[LogBlock]) -> int:
     return found
 
 
+def _padded(index: int) -> str:
+    return f"{index:020d}"
+
+
 def _sharded(index: int) -> str:
-    digits = f"{index:020d}"
+    digits = _padded(index)
     return f"{digits[:11]}/{digits[11:14]}/{digits[14:17]}/{digits}"
 
 

@@ -164,11 +164,16 @@ class BackupRepository:
         size_bytes += sum(self.tables(*key).sizes().values())
         size_bytes += sum(state_bytes(state) for state in history.states if state.version == 1)
         runs: list[LogBlock] = []
-        for page in chain(self.log(*key).pages(), [tail]):
+        oldest = self.oldest_start(history)
+        for page in chain(self.log(*key).pages(oldest), [tail]):
             size_bytes += sum(block.size_bytes for block in page)
             runs = joined(sort_blocks([*runs, *page]))
+        return size_bytes, gaps(runs, oldest)
+
+    def oldest_start(self, history: BackupHistory) -> int:
+        """Return the index of the oldest snapshot from which the history's cluster can be restored, or 0."""
         oldest = self.state_list(history).oldest(_NEWEST_STATES)
-        return size_bytes, gaps(runs, min((state.start for state in (*oldest, *history.states)), default=0))
+        return min((state.start for state in (*oldest, *history.states)), default=0)
 
     def read_all(self, history: BackupHistory) -> None:
         """Read every snapshot of the history's states, and every log block, to verify them. Raises CorruptionError."""
@@ -184,7 +189,7 @@ class BackupRepository:
             tables.update(self._table_object(history, snapshot, digest) for digest in digests)
         parallel_map(lambda name: sum(map(len, self.objects.file(name))), sorted(tables))
         tail = [block for block in history.blocks if block.is_in_tail]
-        for page in chain(self.log(history.cluster_id, history.bootstrap_id).pages(), [tail]):
+        for page in chain(self.log(history.cluster_id, history.bootstrap_id).pages(self.oldest_start(history)), [tail]):
             parallel_map(lambda block: len(self.read(block)), page)
 
     # ---- the log

@@ -66,7 +66,7 @@ def expire_tails(
         newest_ns, start = min(now_ns, active_history(histories).last_ns), max(one.start for one in history.states)
         is_over = history.last_ns < newest_ns - keep_days * _DAY_NS
         end = reach_of((block for block in history.blocks if not block.is_in_tail), start)
-        tail = backups.log(cluster_id, history.bootstrap_id).tail(0)
+        tail = backups.log(cluster_id, history.bootstrap_id).whole_tail(backups.oldest_start(history), end)
         old = takewhile(lambda one: is_over or (one.last <= end and one.time_ns < newest_ns - _TAIL_KEPT_NS), tail)  # noqa: B023  used at once
         while page := list(islice(old, PAGE_NAMES)):
             count, size_bytes = count + len(page), size_bytes + sum(block.size_bytes for block in page)
@@ -131,7 +131,8 @@ def _files_before(backups: BackupRepository, history: BackupHistory, base: int) 
 def _log_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
     """Yield the log blocks that are not needed to restore entry `base` or any later entry."""
     end = base
-    for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages():
+    oldest = min(state.start for state in history.states)
+    for blocks in backups.log(history.cluster_id, history.bootstrap_id).pages(oldest):
         needed = contiguous_blocks(blocks, end)
         lasts, names = [block.last for block in needed], {block.name for block in needed}
         start, end = end, max([end, *lasts])

@@ -28,6 +28,7 @@ from raftpay.storage.disk import RealDisk, storage_error
 _PARTS: Final = "parts"
 _PART: Final = re.compile(r"([0-9]+)-[0-9a-f]+")
 _PART_AGE_MAX_NS: Final = 86_400 * 10**9
+_PARTS_STEP_NS: Final = 7 * _PART_AGE_MAX_NS
 # The object that `check_put_new` writes to test a store. It stays there, because nodes may lack the right to delete.
 _PROBE: Final = "probe/create-only"
 # `check_put_new` tests a store with this many concurrent writers of one object.
@@ -390,6 +391,19 @@ def parts_written_by(store: ObjectStore, writer: str, *, since_ns: int) -> list[
 
 
 def abandoned_parts(store: ObjectStore, now_ns: int) -> list[str]:
-    """Return the temporary objects that are more than a day old, which killed writers have left behind."""
-    parts = filter(None, map(_PART.fullmatch, store.list(_PARTS)))
+    """Return the temporary objects that are more than a day old, which probes and killed writers have left behind."""
+    parts = filter(None, map(_PART.fullmatch, _list_parts(store, now_ns)))
     return [f"{_PARTS}/{part[0]}" for part in parts if int(part[1]) < now_ns - _PART_AGE_MAX_NS]
+
+
+def _list_parts(store: ObjectStore, now_ns: int) -> dict[str, int]:
+    """List the temporary objects. In a bucket, go back only until a step finds none, to avoid delete markers."""
+    if not isinstance(store, BucketStore):
+        return store.list(_PARTS)
+    found: dict[str, int] = {}
+    for since_ns in range(now_ns - _PART_AGE_MAX_NS - _PARTS_STEP_NS, 0, -_PARTS_STEP_NS):
+        more = store.list(_PARTS, after=str(since_ns))
+        if more.keys() <= found.keys():
+            break
+        found = more
+    return found

@@ -1,0 +1,85 @@
+"""Nothing lists across the delete markers that expiry leaves at the start of a folder in a versioned bucket."""
+
+import random
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+import pytest
+
+from raftpay.backup import catalog
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.retention import expire, expire_tails
+from raftpay.backup.stores.bucket import BucketStore
+from raftpay.backup.stores.store import abandoned_parts, part_name
+from raftpay.lab.sim.object_store import SimRequests, StoreRoute
+from raftpay.lab.sim.runtime import SimScheduler
+from raftpay.storage.journal import Entry
+from tests.backup.test_retention import DAY_NS, KEY, put_log, put_state
+
+FIRST_DAY, DAYS, ENTRIES_A_DAY, KEPT_DAYS = 20_000, 60, 10, 3
+END = DAYS * ENTRIES_A_DAY
+
+
+class VersionedBucket(SimRequests):
+    """Notes for each folder the most delete markers that one listing has had to pass before its first object."""
+
+    def __init__(self) -> None:
+        self.objects, self.markers, self.passed = {}, set(), defaultdict(int)
+        super().__init__(StoreRoute(SimScheduler(), random.Random(0), defaultdict(dict)), self.objects, "")
+
+    def delete(self, name: str) -> None:
+        super().delete(name)
+        self.markers.add(name)
+
+    def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
+        start, end = f"{folder}/{after}", f"{folder}/~"
+        first = min((name for name in list(self.objects) if start < name < end), default=end)
+        self.passed[folder] = max(self.passed[folder], sum(start < name < first for name in list(self.markers)))
+        return super().pages(folder, after)
+
+
+def expire_all(backups: BackupRepository, day: int) -> None:
+    for job in (expire_tails, expire):
+        job(backups, KEY[0], keep_days=KEPT_DAYS, now_ns=day * DAY_NS)
+
+
+@pytest.fixture
+def bucket(monkeypatch: pytest.MonkeyPatch) -> VersionedBucket:
+    """Two months of a synchronous backup that is expired every tenth day, the last time ten days ago."""
+    monkeypatch.setattr(catalog, "_STEP_ENTRIES", ENTRIES_A_DAY)
+    bucket = VersionedBucket()
+    for number in range(DAYS):
+        day, first = FIRST_DAY + number, number * ENTRIES_A_DAY + 1
+        backups = BackupRepository(BucketStore(bucket, "s3://b"), clock_ns=lambda day=day: day * DAY_NS)
+        for index in range(first, first + ENTRIES_A_DAY):
+            put_log(backups, index, index)
+            backups.put_entries(*KEY, [Entry(index, 1, b"")], is_tail=True)
+        put_state(backups, day, first, first)
+        backups.store.put_new(part_name(day * DAY_NS, "a"), b"")
+        if number % 10 == 0:
+            expire_all(backups, day)
+    bucket.passed.clear()
+    return bucket
+
+
+def test_a_new_leader_finds_the_end_of_the_log_without_passing_a_marker(bucket: VersionedBucket) -> None:
+    log = BackupRepository(BucketStore(bucket, "s3://b")).log(*KEY)
+
+    assert log.head(END + 2).last == END
+    assert log.with_tail(log.since(END - 5), END - 5)[-1].last == END
+    assert not any(bucket.passed.values())
+
+
+def test_listing_verifying_and_expiring_pass_few_markers_and_miss_nothing(bucket: VersionedBucket) -> None:
+    backups, today = BackupRepository(BucketStore(bucket, "s3://b")), FIRST_DAY + DAYS - 1
+    history = backups.history(*KEY, is_whole=False)
+
+    assert backups.measure(history)[1] == []
+    assert len(abandoned_parts(backups.store, today * DAY_NS)) == 9
+    expire_all(backups, today)
+
+    assert max(bucket.passed[f"log-pay-1-7.{kind}"] for kind in ("2", "tail")) <= 2 * ENTRIES_A_DAY
+    assert bucket.passed["parts"] <= 14
+    log = backups.log(*KEY)
+    assert next(log.chained(0)).first == backups.history(*KEY).states[0].start + 1
+    assert next(log.tail(0)).first == END - ENTRIES_A_DAY + 1
