@@ -26,6 +26,7 @@ from raftpay.backup.catalog import (
     links_agree,
     sort_blocks,
 )
+from raftpay.backup.clocks import LeaseTime
 from raftpay.backup.snapshot_shipper import LogShipperProgress, SnapshotShipper
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import fork_message
@@ -90,7 +91,7 @@ class _Mark:
     index: int
     time_s: float
     # The same moment as `time_s`, read from the clock that times leases.
-    lease_time_s: float
+    lease_time: LeaseTime
     # True if this node was the leader at that time. No entry after `index` can then have been acknowledged.
     is_leader: bool
     # False just after a start, when `index` may be stale because the node has not yet learned the commit index.
@@ -107,7 +108,7 @@ class LogShipper:
         # `is_confirmed` is true once the target's log is known to match this node's log. `fork` describes a mismatch.
         self.is_confirmed = False
         self.fork = ""
-        self._acknowledged_s = -math.inf
+        self._backed_up_at: LeaseTime | None = None
         # The target has the log up to entry `_covered`, in blocks or in a snapshot. It has every entry that this node
         # had applied at the time `_complete_s`.
         self._covered, self._complete_s, self._has_caught_up = 0, self._now_s(), False
@@ -154,9 +155,13 @@ class LogShipper:
         return self._worker.problem
 
     @property
-    def acknowledged_s(self) -> float:
-        """Return a time, by the lease clock, such that the target has every write that was acknowledged before it."""
-        return self._target.lease_now_s() if self._has_released_all() else self._acknowledged_s
+    def is_broken(self) -> bool:
+        return self._worker.is_broken
+
+    @property
+    def backed_up_at(self) -> LeaseTime | None:
+        """Return a time such that the target has every write that was acknowledged before it, if one is known."""
+        return self._target.clocks.lease_now() if self._has_released_all() else self._backed_up_at
 
     def _has_released_all(self) -> bool:
         """Return whether this node leads, and a synchronous backup has stored everything that it has applied."""
@@ -218,8 +223,10 @@ class LogShipper:
         return self._covered < self._wanted or self._has_no_lease()
 
     def _has_no_lease(self) -> bool:
-        is_over = self._lease_s < math.inf and self._target.lease_now_s() >= self.acknowledged_s + self._lease_s
-        return is_over and self._raft.is_ready
+        if self._target.config.lease_s is None or not self._raft.is_ready:
+            return False
+        backed_up_at = self.backed_up_at
+        return backed_up_at is None or self._target.clocks.age_s(backed_up_at) >= self._lease_s
 
     def _is_lease_tight(self) -> bool:
         """Return whether the target is so slow that this leader keeps its lease only if it ships the log itself."""
@@ -236,8 +243,8 @@ class LogShipper:
         now_s, is_leader = self._now_s(), self._raft.is_ready
         self._led_s = math.inf if self._raft.leader is None else min(self._led_s, now_s)
         is_current = is_leader or now_s - self._led_s > _STUCK_S
-        self._acknowledged_s = self.acknowledged_s  # Keep it, in case the synchronous backup ends.
-        self._marks.append(_Mark(applied, now_s, self._target.lease_now_s(), is_leader, is_current))
+        self._backed_up_at = self.backed_up_at  # Keep it, in case the synchronous backup ends.
+        self._marks.append(_Mark(applied, now_s, self._target.clocks.lease_now(), is_leader, is_current))
         try:
             if self.is_confirmed or await self._try_confirm():
                 if self._wanted and self._may_hide_gap:
@@ -293,8 +300,9 @@ class LogShipper:
         while self._marks and self._marks[0].index <= self._covered:
             mark = self._marks.pop(0)
             self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
-            if mark.is_leader:
-                self._acknowledged_s = max(self._acknowledged_s, mark.lease_time_s)
+            if mark.is_leader and (self._backed_up_at is None or self._backed_up_at < mark.lease_time):
+                assert self.is_confirmed, "only this cluster's own log renews its lease"
+                self._backed_up_at = mark.lease_time
 
     async def _try_confirm(self) -> bool:
         """Check that the target's log matches this node's log. Returns False while the node is behind the target.
@@ -360,6 +368,7 @@ class LogShipper:
         return blocks, max((state.start for state in states), default=0)
 
     async def _ship(self, last: int) -> None:
+        assert self.is_confirmed, "nothing is added to a log that may be another cluster's"
         progress, journal = self._progress, self._target.replica.journal
         while progress.next <= last:
             if progress.next < journal.first_index:

@@ -183,6 +183,7 @@ class SnapshotShipper:
             # The journal has dropped unshipped entries that follow this snapshot, so a newer snapshot is needed.
             self._note_broken()
             return
+        assert index < self._progress.next, "a state is saved only after its log"
         state = SavedState(
             cluster_id=target.cluster_id,
             founding_id=raft.bootstrap_id,

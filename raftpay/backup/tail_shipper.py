@@ -15,13 +15,13 @@ them again in far fewer blocks. After any failure, and in each new term, this mo
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from raftpay.backup.catalog import LogBlock, contiguous_blocks, link_at, links_agree
+from raftpay.backup.clocks import LeaseTime
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.takeover_records import Promises
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
@@ -81,8 +81,8 @@ class TailShipper:
         self.problem = ""
         # True if that is because the target's log is not this cluster's, which no waiting can cure.
         self.has_found_fork = False
-        # When the latest listing began that showed the lease and no successor, by the lease clock.
-        self.looked_s = -math.inf
+        # When the latest listing began that showed the lease and no successor, or None before the first one.
+        self.listed_at: LeaseTime | None = None
 
     @property
     def usual_wait_s(self) -> float:
@@ -220,6 +220,7 @@ class TailShipper:
             if session.next < journal.first_index:
                 raise _NoSnapshotError
             entries = journal.entries(session.next, self._raft.commit_index, bytes_max=READ_BYTES_MAX)
+            assert entries[0].index == session.next > session.safe_index, "each entry is shipped once in a session"
             session.next = entries[-1].index + 1
             # Upload even after a takeover: the successor can open sooner once it sees this ledger's closing entry.
             await self._store(worker, entries)
@@ -232,16 +233,18 @@ class TailShipper:
 
     async def _may_release(self, worker: StoreWorker, session: _Session) -> bool:
         """Look for a successor, and return whether the entries that were stored before this call may be applied."""
-        lease_s = self._target.config.lease_s or math.inf
+        lease_s = self._target.config.lease_s
+        clocks = self._target.clocks
         # If the answer comes too late to renew the lease, ask once more. The payments would otherwise end as unknown.
         for _ in range(2):
-            began_s = self._target.lease_now_s()
+            began_at = clocks.lease_now()
             seen = await worker.run(partial(self._look, session))
             if seen is None:
                 return False
-            if seen.has_lease(lease_s):
-                self.looked_s = max(self.looked_s, began_s)
-            if self._target.lease_now_s() < began_s + lease_s:
+            if lease_s is None or not seen.has_lease(lease_s):
+                break
+            self.listed_at = began_at if self.listed_at is None else max(self.listed_at, began_at)
+            if clocks.age_s(began_at) < lease_s:
                 break
         return self._is_current(session)
 
@@ -254,6 +257,9 @@ class TailShipper:
     def _release(self, session: _Session) -> None:
         while session.safe_index + 1 in session.early:
             session.safe_index = session.early.pop(session.safe_index + 1)
+        assert self._raft.role == "leader"
+        assert self._raft.term == session.term, "a release ends with its term"
+        assert session.safe_index < session.next, f"entry {session.safe_index} is released, but was not shipped"
         # Clear the error only when more entries can be applied. A listing proves nothing, as it works on a full target.
         if session.safe_index > self._raft.applied_index:
             self.problem = ""

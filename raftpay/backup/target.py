@@ -8,6 +8,7 @@ from statistics import median_low
 from typing import Final
 
 from raftpay.backup.catalog import BackupLog, LogBlock, link_at
+from raftpay.backup.clocks import Clocks
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
 from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
@@ -28,13 +29,13 @@ _ROUND_TRIPS_KEPT: Final = 3
 class BackupTarget:
     """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    Only `is_used`, `put`, `block_writer`, the clock and the round trip may be used on the event loop. The other methods
+    Only `is_used`, `put`, `block_writer`, `clocks` and the round trip may be used on the event loop. The other methods
     block on the store, and raise the same errors as `open_backups`.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
         self.replica, self.cluster_id, self.config, self.environment = replica, cluster_id, config, environment
-        self.lease_now_s = environment.lease_clock().now_s
+        self.clocks = Clocks(environment.lease_clock())
         self._backups: BackupRepository | None = None
         self._may_write = False
         self._identity, self._noting = "", threading.Lock()
@@ -95,6 +96,9 @@ class BackupTarget:
     def block_writer(self, entries: Sequence[Entry], *, is_tail: bool = False) -> Callable[[], LogBlock]:
         """Return a blocking function that stores these journal entries as one block. Raises StorageError."""
         first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
+        raft = self.replica.raft
+        assert len(entries) == last - first + 1, f"entries {first} to {last} have a gap"
+        assert last <= (raft.commit_index if is_tail else raft.applied_index), f"entry {last} may not be shipped yet"
         # A synchronous backup (`is_tail`) stores entries before they are applied, so no ledger digests exist for them.
         samples = [] if is_tail else [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)

@@ -39,6 +39,8 @@ class StoreWorker:
         self._tasks: list[asyncio.Task[None]] = []
         # The reason why the job's last round failed, or "" if it succeeded.
         self.problem = ""
+        # True once a bug has ended the job.
+        self.is_broken = False
         self._now_s, self._failed_s = asyncio.get_running_loop().time, 0.0
 
     @property
@@ -85,6 +87,7 @@ class StoreWorker:
         except Exception as error:
             # Any other exception is a bug. It ends only this job, and `raftpay status` shows it.
             self.problem = f"an internal error, {error!r}. Restart this node"
+            self.is_broken = True
             logger.error("%s", what, exc_info=error)
 
     async def stop(self) -> None:

@@ -1,38 +1,32 @@
 """Fences a cluster: keeps its leader from acknowledging payments that the cluster's successor will not have.
 
+`Fence` has the rules of both modes:
+
 1. After a start, a node acknowledges nothing until it has seen that the backup target names no successor
    (backup/takeover_records.py), and that the target's log matches its own (backup/log_shipper.py).
 2. A leader polls the target every second. Once a successor is recorded, the leader acknowledges nothing more, and
    closes its ledger with a last entry, which is backed up like any other.
-3. Without a lease, a poll that fails or hangs does not stop payments.
-4. With a lease of N seconds, the leader acknowledges only if two things were true within the last N seconds: a poll
-   showed its lease and no successor, and the target had everything acknowledged so far. A successor that accepts a loss
-   waits N seconds. So the two clusters never acknowledge at once, and at most N seconds of payments are lost.
-5. A member whose cluster file has no [backup] is not fenced, and becomes leader when the others cannot reach the
-   target. The others therefore record `lease-0` ("no lease"), which keeps a standby from promoting itself.
-6. Leases use a clock that keeps counting while the machine is suspended.
+
+`LeasedFence` and `UnleasedFence` say what a leader does when it gets no answer. The words in capitals name the steps of
+tests/model/takeover.pml.
 """
 
-import asyncio
 import logging
-import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from raftpay.backup.catalog import STATES
-from raftpay.backup.environment import REAL_ENVIRONMENT
+from raftpay.backup.clocks import LeaseTime, LoopTime
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.tail_shipper import TailShipper
-from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.protocol.relays import ClusterLease
-from raftpay.replica.replica import Replica
-from raftpay.storage.background import pause
-from raftpay.storage.marker_files import LEASED_TARGETS_NAME, forget_leased_target
 
 logger = logging.getLogger("raftpay.node")
 
@@ -47,81 +41,96 @@ _ANSWER_S: Final = 2.0
 _BEGIN_S: Final = 3.0
 
 
-class Fence:
+class Succession(Enum):
+    """What the target has last shown this node about a successor."""
+
+    # No poll has been answered since this node started.
+    UNKNOWN = auto()
+    NONE = auto()
+    # The record that names a successor is damaged. That counts as a takeover, until an operator removes it.
+    UNREADABLE = auto()
+    # A successor is recorded. This state is final.
+    TAKEN_OVER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class _PolledTerm:
+    """A Raft term, and the time of the first poll in it."""
+
+    number: int
+    since: LoopTime
+
+
+class Fence(ABC):
     """Polls the backup target for a successor, and decides whether this node may acknowledge writes.
 
-    It runs on the event loop.
+    It runs on the event loop. `recorded_lease_s` is the lease that the target must show, where 0 means "no lease".
     """
 
-    def __init__(self, target: BackupTarget, shipping: LogShipper, tail: TailShipper) -> None:
-        self._tail = tail
-        self._round_s = 0.0
-        self._target, self._shipping = target, shipping
-        self._raft, self._machine = target.replica.raft, target.replica.machine
-        self._lease_s = target.config.lease_s
-        self._now_s, self._lease_now_s = asyncio.get_running_loop().time, target.lease_now_s
-        # `_looked_s` is the time of the last poll, by the lease clock: with a lease, the start of the last successful
-        # poll; without one, the end of the last poll, once any has succeeded. `_looking_s` is the start of the poll in
-        # progress, by the monotonic clock.
-        self._looked_s, self._looking_s = -math.inf, math.inf
-        # The Raft term of the last poll, and the monotonic time of the first poll in that term.
-        self._term, self._term_s = 0, math.inf
-        # `is_over` is true once the target names a successor. `_successor` is its bootstrap id, or 0 if unreadable.
-        self._successor, self.is_over = 0, False
+    def __init__(self, target: BackupTarget, shipping: LogShipper, *, recorded_lease_s: float) -> None:
+        self._target = target
+        self._shipping = shipping
+        self._recorded_lease_s = recorded_lease_s
+        self._clocks = target.clocks
+        self._raft = target.replica.raft
+        self._machine = target.replica.machine
         self._worker = StoreWorker(target.replica, target.environment.threads)
+        self._succession = Succession.UNKNOWN
+        self._successor_id: int | None = None
+        self._term: _PolledTerm | None = None
+        self._round_began = self._clocks.loop_now()
 
-    def start(self, end: Callable[[int], None]) -> None:
-        """Start polling. `end` is called with the successor's bootstrap id, and must close the ledger."""
-        interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
-        wait = partial(self._rest, interval_s)
-        self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), wait))
-
-    async def _rest(self, interval_s: float) -> None:
-        await sleep_unless(max(0.0, self._round_s + interval_s - self._now_s()), self._is_awaited)
-
-    async def stop(self) -> None:
-        await self._worker.stop()
-
-    def may_acknowledge(self) -> bool:
-        if self.is_over or not self._shipping.is_confirmed:
-            return self._machine.epoch.is_copy
-        if self._lease_s:
-            return self._lease_now_s() < self._lease_end_s(self._lease_s)
-        return self._is_look_recent() or (self._looked_s > -math.inf and self._now_s() > self._looking_s + _ANSWER_S)
+    # ---- what the modes decide
 
     @property
+    @abstractmethod
+    def is_fenced(self) -> bool:
+        """Whether another cluster has taken over, or could have, so that this leader must not answer reads."""
+
+    @property
+    @abstractmethod
     def lease(self) -> ClusterLease | None:
-        """Return the length of the lease and the time left on it, or None if this ledger needs no lease."""
-        if not self._lease_s or self._machine.epoch.is_copy:
-            return None
-        left_s = self._lease_end_s(self._lease_s) - self._lease_now_s() if self.may_acknowledge() else 0.0
-        return ClusterLease(self._lease_s, left_s)
+        """The length of the lease and the time left on it, or None if this ledger needs no lease."""
 
-    async def wait_until_backed_up(self, index: int) -> None:
-        """Wait until the backup has the applied entry `index`, and check that no other cluster has taken over.
+    @property
+    @abstractmethod
+    def _interval_s(self) -> float:
+        """The time from the start of one poll to the start of the next."""
 
-        Any later successor will then have that entry. Raises StorageError.
+    @property
+    @abstractmethod
+    def _lack(self) -> str:
+        """What a leader lacks while it waits for the target, for an operator."""
+
+    @abstractmethod
+    def _has_evidence(self) -> bool:
+        """Return whether what this node has seen of the target still lets it acknowledge."""
+
+    @abstractmethod
+    def _is_poll_recent(self) -> bool: ...
+
+    @abstractmethod
+    async def _poll(self, *, is_new_term: bool) -> None:
+        """Call `_ask_target`, and note when that happened. Raises StorageError."""
+
+    # ---- what this node may do
+
+    def may_acknowledge(self) -> bool:
+        """ACKNOWLEDGE: return whether this node may tell a client that its write took effect.
+
+        A test copy always may, because it has no successor and does not use the target.
         """
-        target = self._target
+        if self._machine.epoch.is_copy:
+            return True
+        return self._succession is Succession.NONE and self._shipping.is_confirmed and self._has_evidence()
 
-        def look() -> None:
-            if not target.open().newest_states(target.cluster_id, self._raft.bootstrap_id, 1):
-                raise StorageError("the backup has no snapshot yet, so it cannot be restored")
-            if target.succession().watch(self._lease_s or 0.0):
-                raise StorageError("another cluster has taken over this ledger")
-
-        await self._shipping.wait_covered(index)
-        await self._worker.run(look)
-
-    def _lease_end_s(self, lease_s: float) -> float:
-        return min(max(self._looked_s, self._tail.looked_s), self._shipping.acknowledged_s) + lease_s
-
-    def _is_look_recent(self) -> bool:
-        return self._lease_now_s() < self._looked_s + (self._lease_s or _FRESH_S)
+    @property
+    def is_over(self) -> bool:
+        return self._succession in (Succession.UNREADABLE, Succession.TAKEN_OVER)
 
     @property
     def has_looked(self) -> bool:
-        return self._looked_s > -math.inf or self.is_over
+        return self._succession is not Succession.UNKNOWN
 
     @property
     def has_seen_target(self) -> bool:
@@ -129,8 +138,13 @@ class Fence:
         return (self.has_looked and self._shipping.is_confirmed) or epoch.is_copy or not epoch.is_open
 
     @property
-    def is_fenced(self) -> bool:
-        return (self.is_over or bool(self._lease_s)) and not self.may_acknowledge()
+    def is_broken(self) -> bool:
+        """Whether a bug has ended the polls, so that this node cannot lead until it is restarted."""
+        return self._worker.is_broken
+
+    @property
+    def waits_for_target(self) -> bool:
+        return not self.is_over and not self._shipping.fork and bool(self.refusal)
 
     @property
     def refusal(self) -> str:
@@ -142,25 +156,48 @@ class Fence:
         if self._shipping.fork:
             return self._shipping.fork
         problem = self._worker.problem or self._shipping.problem
-        if not problem and (self._term != self._raft.term or self._now_s() < self._term_s + _BEGIN_S):
+        if not problem and self._is_beginning():
             return ""
-        why = (
-            f"its lease has ended (lease_s = {self._lease_s:g})"
-            if self._lease_s
-            else "it has not seen the backup target since its start"
-        )
         return (
-            f"{why}, so another cluster may have taken over. Payments resume when the target is back: "
+            f"{self._lack}, so another cluster may have taken over. Payments resume when the target is back: "
             f"{problem or 'it is too slow, or does not answer'}. If it is lost, first make sure that no standby or "
             "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
         )
 
-    @property
-    def waits_for_target(self) -> bool:
-        return not self.is_over and not self._shipping.fork and bool(self.refusal)
+    def _is_beginning(self) -> bool:
+        return self._term is None or self._is_new_term() or self._clocks.waited_s(self._term.since) < _BEGIN_S
 
-    def _leads(self) -> bool:
-        return self._raft.role == "leader" and self._machine.epoch.is_open
+    def _is_new_term(self) -> bool:
+        return self._term is None or self._term.number != self._raft.term
+
+    async def wait_until_backed_up(self, index: int) -> None:
+        """Wait until the backup has the applied entry `index`, and check that no other cluster has taken over.
+
+        Any later successor will then have that entry. Raises StorageError.
+        """
+        assert index <= self._raft.applied_index, f"entry {index} is not applied"
+        target = self._target
+
+        def look() -> None:
+            if not target.open().newest_states(target.cluster_id, self._raft.bootstrap_id, 1):
+                raise StorageError("the backup has no snapshot yet, so it cannot be restored")
+            if self._watch():
+                raise StorageError("another cluster has taken over this ledger")
+
+        await self._shipping.wait_covered(index)
+        await self._worker.run(look)
+
+    # ---- polling
+
+    def start(self, end: Callable[[int], None]) -> None:
+        """Start polling. `end` is called with the successor's bootstrap id, and must close the ledger."""
+        self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), self._rest))
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+
+    async def _rest(self) -> None:
+        await sleep_unless(max(0.0, self._interval_s - self._clocks.waited_s(self._round_began)), self._is_awaited)
 
     def _is_due(self) -> bool:
         """Return whether to poll the target for a successor, which the leader of an open ledger always does.
@@ -168,85 +205,167 @@ class Fence:
         A follower polls once, so that it can lead later even if the target is down then. It also polls while an entry
         waits for the synchronous backup: after a takeover, the entry that closes the ledger waits forever.
         """
-        is_due = self._leads() or not self.has_looked or self._raft.gate.is_holding
+        is_due = self._raft.role == "leader" or not self.has_looked or self._raft.gate.is_holding
         return self._target.is_used and self._machine.epoch.is_open and is_due
 
     def _is_awaited(self) -> bool:
         # After a suspend or a jump of the wall clock, poll at once, so that payments do not wait for the next interval.
-        is_overdue = not (self.is_over or self._worker.problem or self._is_look_recent())
-        return self._is_due() and (self._term != self._raft.term or is_overdue)
+        is_overdue = not (self.is_over or self._worker.problem or self._is_poll_recent())
+        return self._is_due() and (self._is_new_term() or is_overdue)
 
     async def _round(self, end: Callable[[int], None]) -> None:
-        self._round_s = self._now_s()
-        if self._is_due():
-            await self._watch(end)
-        if self._lease_s and self._target.is_used and self._machine.epoch.is_open and self._has_unfenced_peer():
+        self._round_began = self._clocks.loop_now()
+        if not self._is_due():
+            return
+        if is_new_term := self._is_new_term():
+            self._term = _PolledTerm(self._raft.term, self._round_began)
+        if self._succession is not Succession.TAKEN_OVER:
+            await self._poll(is_new_term=is_new_term)
+        if self._succession is Succession.TAKEN_OVER:
+            assert self._successor_id is not None
+            end(self._successor_id)
+
+    async def _ask_target(self, read_successor: Callable[[], int]) -> None:
+        """Run `read_successor`, which returns a bootstrap id or 0, and note the answer. Raises StorageError."""
+        assert self._succession is not Succession.TAKEN_OVER, "no answer undoes a takeover"
+        began = self._clocks.loop_now()
+        try:
+            successor_id = await self._worker.run(read_successor)
+        except CorruptionError:
+            self._succession = Succession.UNREADABLE
+            raise
+        self._target.note_round_trip(self._clocks.waited_s(began))
+        if not successor_id:
+            self._succession = Succession.NONE
+            return
+        self._succession = Succession.TAKEN_OVER
+        self._successor_id = successor_id
+        log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{successor_id:x}")
+
+    def _watch(self) -> int:
+        """Return the successor, or 0 if one listing shows this cluster's lease and no successor. It blocks."""
+        return self._target.succession().watch(self._recorded_lease_s)
+
+
+class LeasedFence(Fence):
+    """Lets a leader acknowledge only if two things were true within the last `lease_s` seconds.
+
+    1. A listing showed its lease and no successor. A poll makes such a listing, and so does a synchronous backup before
+       it releases a block.
+    2. The target had everything that was acknowledged so far.
+
+    A successor waits `lease_s` seconds after its claim. So by 1 the two clusters never acknowledge at once, and by 2 at
+    most `lease_s` seconds of payments are lost.
+    """
+
+    def __init__(self, target: BackupTarget, shipping: LogShipper, tail: TailShipper, lease_s: float) -> None:
+        assert lease_s > 0
+        super().__init__(target, shipping, recorded_lease_s=lease_s)
+        self._tail = tail
+        self._lease_s = lease_s
+        # When the latest poll began that showed the lease and no successor, or None before the first one.
+        self._polled_at: LeaseTime | None = None
+
+    @property
+    def is_fenced(self) -> bool:
+        return not self.may_acknowledge()
+
+    @property
+    def lease(self) -> ClusterLease | None:
+        if self._machine.epoch.is_copy:
+            return None
+        return ClusterLease(self._lease_s, self._left_s() if self.may_acknowledge() else 0.0)
+
+    @property
+    def _interval_s(self) -> float:
+        return min(_INTERVAL_S, self._lease_s / _LOOKS)
+
+    @property
+    def _lack(self) -> str:
+        return f"its lease has ended (lease_s = {self._lease_s:g})"
+
+    def _has_evidence(self) -> bool:
+        return self._left_s() > 0
+
+    def _left_s(self) -> float:
+        unclaimed_s = max(self._left_after_s(self._polled_at), self._left_after_s(self._tail.listed_at))
+        return min(unclaimed_s, self._left_after_s(self._shipping.backed_up_at))
+
+    def _left_after_s(self, seen_at: LeaseTime | None) -> float:
+        """Return what is left of a lease that rests on something seen at that time, or never."""
+        if seen_at is None:
+            return 0.0
+        return max(0.0, self._lease_s - self._clocks.age_s(seen_at))
+
+    def _is_poll_recent(self) -> bool:
+        return self._left_after_s(self._polled_at) > 0
+
+    async def _poll(self, *, is_new_term: bool) -> None:
+        """RENEW: the lease runs from the start of the poll, because a successor may claim while it is under way."""
+        began_at = self._clocks.lease_now()
+        await self._ask_target(self._watch)
+        if self._succession is Succession.NONE:
+            assert self._polled_at is None or self._polled_at <= began_at, "the lease clock has gone back"
+            self._polled_at = began_at
+
+    async def _round(self, end: Callable[[int], None]) -> None:
+        await super()._round(end)
+        # A member whose cluster file has no [backup] is not fenced, and may become leader. The others therefore record
+        # `lease-0` ("no lease"), which keeps a standby from promoting itself.
+        has_unfenced_peer = any(health.has_seen_target is None for health in self._raft.health.peers.values())
+        if has_unfenced_peer and self._target.is_used and self._machine.epoch.is_open:
             await self._worker.run(lambda: self._target.succession().watch(0.0))
 
-    def _has_unfenced_peer(self) -> bool:
-        return any(health.has_seen_target is None for health in self._raft.health.peers.values())
 
-    async def _watch(self, end: Callable[[int], None]) -> None:
-        started_s, is_new = self._now_s(), self._term != self._raft.term
-        if is_new:
-            self._term, self._term_s = self._raft.term, started_s
-        if not self._successor:
-            await self._look(started_s, needs_proof=is_new or bool(self._lease_s) or self._looked_s == -math.inf)
-        if self._successor:
-            end(self._successor)
+class UnleasedFence(Fence):
+    """Lets a leader acknowledge if it has lately tried to poll. A poll that fails or hangs does not stop payments.
 
-    async def _look(self, started_s: float, *, needs_proof: bool) -> None:
-        def look() -> int:
-            succession = self._target.succession()
-            return succession.watch(self._lease_s or 0.0) if needs_proof else succession.successor()
-
-        self._looking_s, lease_start_s = started_s, self._lease_now_s()
-        try:
-            self._successor = await self._worker.run(look)
-        except StorageError as error:
-            self.is_over = self.is_over or isinstance(error, CorruptionError)
-            if not self._lease_s and self._looked_s > -math.inf:
-                self._looked_s = self._lease_now_s()
-            raise
-        finally:
-            self._looking_s = math.inf
-        self._target.note_round_trip(self._now_s() - started_s)
-        self._looked_s, self.is_over = lease_start_s if self._lease_s else self._lease_now_s(), self._successor != 0
-        if self._successor:
-            log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._successor:x}")
-
-
-# A failed `withdraw_lease` is retried at this interval, long before any standby would promote itself.
-_WITHDRAW_INTERVAL_S: Final = 5.0
-
-
-def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
-    """Withdraw this cluster's lease from a backup target that the cluster file no longer names.
-
-    The cluster no longer writes to that target or polls it. A standby that follows it would promote itself unnoticed,
-    and both clusters would take payments. To prevent that, the node records `lease-0` ("no lease") there, and retries
-    until the target answers. Returns the worker that does this, which must be stopped with the node.
+    So a cluster that is cut off from the target goes on after a takeover, and an operator must stop it.
     """
-    worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
 
-    def withdraw() -> None:
-        store = REAL_ENVIRONMENT.open_store(url)
-        if not store.list(STATES, limit=1):
-            raise StorageError(f"{url} has no backup. Is it mounted?")
-        succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
-        if succession.leases_s():
-            succession.watch(0.0)
+    def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
+        super().__init__(target, shipping, recorded_lease_s=0.0)
+        # When the latest poll ended, with or without an answer. It is None until one has been answered.
+        self._tried_at: LeaseTime | None = None
+        # When the poll in progress began, or None between polls.
+        self._polling_since: LoopTime | None = None
 
-    async def one_round() -> None:
-        nonlocal is_done
-        if not is_done:
-            await worker.run(withdraw)
-            is_done = True
-            forget_leased_target(replica.disk, url)
+    @property
+    def is_fenced(self) -> bool:
+        return self.is_over
 
-    what = (
-        "cannot withdraw the lease from an earlier target. If it is permanently gone, remove "
-        f"{LEASED_TARGETS_NAME} from the data"
-    )
-    worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
-    return worker
+    @property
+    def lease(self) -> None:
+        return None
+
+    @property
+    def _interval_s(self) -> float:
+        return _INTERVAL_S
+
+    @property
+    def _lack(self) -> str:
+        return "it has not seen the backup target since its start"
+
+    def _has_evidence(self) -> bool:
+        if self._is_poll_recent():
+            return True
+        return self._polling_since is not None and self._clocks.waited_s(self._polling_since) > _ANSWER_S
+
+    def _is_poll_recent(self) -> bool:
+        return self._tried_at is not None and self._clocks.age_s(self._tried_at) < _FRESH_S
+
+    async def _poll(self, *, is_new_term: bool) -> None:
+        # Only the first poll of a term records `lease-0`. For the others, reading the successor's name is enough.
+        is_first = is_new_term or self._tried_at is None
+        self._polling_since = self._clocks.loop_now()
+        try:
+            await self._ask_target(self._watch if is_first else lambda: self._target.succession().successor())
+        finally:
+            self._polling_since = None
+            if self._succession is Succession.NONE:
+                self._tried_at = self._clocks.lease_now()
+
+
+def fence_for(target: BackupTarget, shipping: LogShipper, tail: TailShipper) -> Fence:
+    lease_s = target.config.lease_s
+    return LeasedFence(target, shipping, tail, lease_s) if lease_s else UnleasedFence(target, shipping)

@@ -93,7 +93,7 @@ class TargetProbe:
         self._is_in_doubt = not has_passed
 
     async def _probe(self) -> bool:
-        if self._shipping.fork:
+        if self._shipping.fork or self._shipping.is_broken or self._fence.is_broken:
             return False
         if not self._target.config.lease_s and not self._machine.synchronous_term:
             # Such a leader needs nothing more from the target once it has seen it.

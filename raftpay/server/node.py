@@ -119,7 +119,7 @@ class Node:
             place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
             self.shipping, self.inheriting = log_shipper.LogShipper(place, name), takeover.Takeover(place)
             self.tail = tail_shipper.TailShipper(place, self.shipping)
-            self.fence = fence.Fence(place, self.shipping, self.tail)
+            self.fence = fence.fence_for(place, self.shipping, self.tail)
             self.probe = target_probe.TargetProbe(place, self.shipping, self.fence)
         if config.standby is not None:
             from raftpay.failover import auto_promotion, standby  # noqa: PLC0415
@@ -248,7 +248,7 @@ class Node:
     def _leave_earlier_targets(self) -> None:
         backup = None if self.replica.machine.epoch.is_copy else self.config.backup
         for url in record_leased_target(self.replica.disk, backup.target if backup and backup.lease_s else ""):
-            from raftpay.failover.fence import withdraw_lease  # noqa: PLC0415 - slow to load
+            from raftpay.failover.lease_withdrawal import withdraw_lease  # noqa: PLC0415 - slow to load
 
             self._leaving.append(withdraw_lease(self.replica, self.config.cluster_id, url))
 

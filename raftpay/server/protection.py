@@ -32,8 +32,9 @@ class BackupPort(Protocol):
 
 
 class FencePort(Protocol):
-    # True once the backup target shows that another cluster has taken over from this one.
-    is_over: bool
+    @property
+    def is_over(self) -> bool:
+        """Whether the backup target has shown that another cluster has taken over from this one."""
 
     @property
     def has_looked(self) -> bool:

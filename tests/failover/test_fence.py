@@ -93,7 +93,7 @@ def test_without_a_lease_payments_go_on_while_the_target_is_away_unless_all_node
         async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
             leader, _ = await begun(cluster, target)
             nodes = cluster.nodes.values()
-            await until(lambda: all(node.shipping.is_confirmed and node.fence._looked_s > 0 for node in nodes))
+            await until(lambda: all(node.shipping.is_confirmed and node.fence.has_looked for node in nodes))
             target.rename(tmp_path / "volume")
             await cluster.close_node(leader)
             await pay(await cluster.client(await cluster.leader()), "t1")

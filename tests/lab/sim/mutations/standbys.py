@@ -1,14 +1,13 @@
 """Mutants: what a cluster and its successor do, so that there is one live ledger, and a lease bounds the loss."""
 
-from collections.abc import Awaitable, Callable
-from math import inf
+from collections.abc import Callable
 from typing import Final
 
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.failover.auto_promotion import AutoPromoter
-from raftpay.failover.fence import Fence
+from raftpay.failover.fence import Fence, LeasedFence
 from raftpay.failover.standby import StandbyFollower
 from raftpay.failover.takeover import Takeover, longest_lease_s
 from raftpay.lab.sim.backup_scenario import LEASE_S, LEASES, BackupScenario, QuietPeriod, ScenarioEnding, SuspendKind
@@ -19,17 +18,17 @@ from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Instead, ReadAs, Returns, Skipped
 
 _TWO: Final = "never two ledgers that acknowledge"
-_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(LogShipper, "acknowledged_s", lambda _shipping: inf, within=Fence._lease_end_s)
+_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(
+    LogShipper, "backed_up_at", lambda shipping: shipping._target.clocks.lease_now(), within=LeasedFence._left_s
+)
 
 
-def prove_first_look_only(
-    look: Callable[..., Awaitable[None]], fence: Fence, started_s: float, *, needs_proof: bool
-) -> Awaitable[None]:
-    return look(fence, started_s, needs_proof=fence._looked_s == -inf)
+def prove_first_look_only(watch: Callable[[Fence], int], fence: Fence) -> int:
+    return fence._target.succession().successor() if fence.has_looked else watch(fence)
 
 
-def fresh_without_lease(fence: Fence) -> float:
-    return fence._looked_s if fence._lease_s else inf
+def acknowledge_unless_over(may_acknowledge: Callable[[Fence], bool], fence: Fence) -> bool:
+    return may_acknowledge(fence) if isinstance(fence, LeasedFence) else not fence.is_over
 
 
 MUTANTS: Final = (
@@ -104,7 +103,7 @@ MUTANTS: Final = (
         "any 404 shows that there is no successor, and that alone renews the lease",
         (
             Instead(S3ReplyError.is_no_such_key, lambda error: error.status == 404),
-            Around(Fence._look, prove_first_look_only),
+            Around(Fence._watch, prove_first_look_only),
             _LEASE_NEEDS_NO_BACKUP,
         ),
         faults=("none",),
@@ -126,10 +125,7 @@ MUTANTS: Final = (
         "look-before-acknowledging",
         "standby",
         "a cluster without a lease that comes back acknowledges before it has seen the target",
-        (
-            ReadAs(LogShipper, "is_confirmed", lambda _shipping: True, within=Fence.may_acknowledge),
-            ReadAs(Fence, "_looked_s", fresh_without_lease, within=Fence._is_look_recent),
-        ),
+        (Around(Fence.may_acknowledge, acknowledge_unless_over),),
         faults=("none",),
         scenario=BackupScenario(ending=ScenarioEnding.PROMOTION, is_stopped=True),
         violation=_TWO,

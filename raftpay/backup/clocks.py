@@ -1,0 +1,32 @@
+"""Gives the readings of a node's two clocks different types, so that mypy refuses to measure one against the other."""
+
+import asyncio
+from typing import NewType
+
+from raftpay.lease_clock import LeaseClock
+
+# A reading of the lease clock, which keeps counting while the machine is suspended, and may run ahead. It measures how
+# old a piece of evidence is.
+LeaseTime = NewType("LeaseTime", float)
+# A reading of the event loop's monotonic clock, which may stand still. It measures how long this node has waited.
+LoopTime = NewType("LoopTime", float)
+
+
+class Clocks:
+    """Reads both clocks, on the event loop."""
+
+    def __init__(self, lease_clock: LeaseClock) -> None:
+        self._lease_clock = lease_clock
+        self._loop = asyncio.get_running_loop()
+
+    def lease_now(self) -> LeaseTime:
+        return LeaseTime(self._lease_clock.now_s())
+
+    def age_s(self, then: LeaseTime) -> float:
+        return self._lease_clock.now_s() - then
+
+    def loop_now(self) -> LoopTime:
+        return LoopTime(self._loop.time())
+
+    def waited_s(self, since: LoopTime) -> float:
+        return self._loop.time() - since

@@ -1,0 +1,48 @@
+"""Withdraws a cluster's lease from a backup target that it has left."""
+
+from functools import partial
+from typing import Final
+
+from raftpay.backup.catalog import STATES
+from raftpay.backup.environment import REAL_ENVIRONMENT
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.backup.worker import StoreWorker
+from raftpay.errors import StorageError
+from raftpay.replica.replica import Replica
+from raftpay.storage.background import pause
+from raftpay.storage.marker_files import LEASED_TARGETS_NAME, forget_leased_target
+
+# A failed `withdraw_lease` is retried at this interval, long before any standby would promote itself.
+_WITHDRAW_INTERVAL_S: Final = 5.0
+
+
+def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
+    """Withdraw this cluster's lease from a backup target that the cluster file no longer names.
+
+    The cluster no longer writes to that target or polls it. A standby that follows it would promote itself unnoticed,
+    and both clusters would take payments. To prevent that, the node records `lease-0` ("no lease") there, and retries
+    until the target answers. Returns the worker that does this, which must be stopped with the node.
+    """
+    worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
+
+    def withdraw() -> None:
+        store = REAL_ENVIRONMENT.open_store(url)
+        if not store.list(STATES, limit=1):
+            raise StorageError(f"{url} has no backup. Is it mounted?")
+        succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
+        if succession.leases_s():
+            succession.watch(0.0)
+
+    async def one_round() -> None:
+        nonlocal is_done
+        if not is_done:
+            await worker.run(withdraw)
+            is_done = True
+            forget_leased_target(replica.disk, url)
+
+    what = (
+        "cannot withdraw the lease from an earlier target. If it is permanently gone, remove "
+        f"{LEASED_TARGETS_NAME} from the data"
+    )
+    worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
+    return worker
