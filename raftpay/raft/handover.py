@@ -1,7 +1,19 @@
 """Transfers leadership to another node for `RaftNode` (Raft thesis 3.10).
 
-A leader hands over on request, or when it cannot serve, is unhealthy, has a wrong clock, may have a diverged ledger,
-has been replaced, lacks history that another node has, or is not a preferred leader.
+These are all the reasons for which a leader hands over:
+
+| reason | to whom | method |
+| --- | --- | --- |
+| an operator asks, or the node stops | the named node, or the fittest | `to_one_of`, `to_another` |
+| its disk is full | each follower with space in turn, if a majority has space | `cannot_serve` |
+| a damaged file or index holds it up (replica/replica.py) | each follower in turn | `cannot_serve` |
+| it waits for the backup target | a peer whose probes pass while its own fail | `hand_over_if_cut_off_from_target` |
+| its processor, disk or links are slow (node_health.py) | a peer that is clearly better | `step_aside_if_sick` |
+| its clock is wrong | a peer whose clock is right | `_hand_over_if_clock_wrong` |
+| the members' ledgers differ | each voter in turn | `_hand_over_if_disputed` |
+| a spare replaces it | any voter | `_hand_over_if_replaced` |
+| it lacks history | a voter that has it all | `_hand_over_if_partial` |
+| it is not a preferred leader | a fit one that is | `hand_over_if_not_preferred` |
 """
 
 import asyncio

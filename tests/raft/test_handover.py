@@ -1,9 +1,12 @@
-"""A leader that cannot serve asks one follower after another."""
+"""A leader that cannot serve asks one follower after another, or the one that does better with the backup target."""
 
 from types import SimpleNamespace
 
+import pytest
+
 from raftpay.raft import handover
-from raftpay.raft.handover import Handover
+from raftpay.raft.handover import Handover, TargetComparison
+from raftpay.raft.messages import HealthStats, TargetAccess
 
 
 def test_every_follower_is_asked_in_turn(monkeypatch) -> None:
@@ -14,6 +17,37 @@ def test_every_follower_is_asked_in_turn(monkeypatch) -> None:
     leader = Handover(engine, None, lambda _lacking_max: ["n2", "n3", "n4", "n5", "n6"], None, None)
 
     for _ in range(5):
-        leader.cannot_serve("the backup target is out of reach")
+        leader.cannot_serve("the disk is full")
 
     assert asked == ["n2", "n3", "n4", "n5", "n2"]
+
+
+FAILING = [0] * 10
+PASSING = [*range(10)]
+
+
+@pytest.mark.parametrize(
+    ("own_counts", "peer_counts", "first_second"),
+    [
+        pytest.param(FAILING, PASSING, 4, id="only the leader fails"),
+        pytest.param(FAILING, FAILING, None, id="both fail"),
+        pytest.param(PASSING, PASSING, None, id="both pass"),
+        pytest.param([0, 0, 0, 0, 1, 2, 3, 4, 5, 6], PASSING, None, id="the leader is back a little later"),
+        pytest.param([0, 0, 1, 1, 2, 2, 3, 3, 4, 4], PASSING, None, id="the leader is a little slower"),
+        pytest.param([0, 1, 2, 2, 2, 2, 2, 2, 2, 2], PASSING, 6, id="the leader's probe hangs"),
+        pytest.param(FAILING, [0, 1, 2, 0, 1, 2, 3, 0, 1, 2], None, id="the peer fails now and then"),
+        pytest.param(FAILING, [None] * 10, 8, id="the peer's release does not probe"),
+        pytest.param(PASSING, [None] * 10, None, id="it does not, but the leader passes"),
+    ],
+)
+def test_a_peer_is_better_only_if_it_keeps_passing_probes_while_the_leader_does_not(
+    own_counts, peer_counts, first_second
+) -> None:
+    comparison, is_better = TargetComparison(), []
+
+    for own, peer in zip(own_counts, peer_counts, strict=True):
+        health = HealthStats(has_seen_target=True, target=None if peer is None else TargetAccess(passed_count=peer))
+        access = TargetAccess(is_awaited=True, is_in_doubt=True, passed_count=own)
+        is_better.append(comparison.better_peers(access, {"n2": health}) == ["n2"])
+
+    assert next((second for second, is_so in enumerate(is_better) if is_so), None) == first_second

@@ -72,17 +72,13 @@ class Primary:
 @contextmanager
 def simulated(*, is_synchronous, lease_s):
     scenario = replace(ARMED, lease_s=lease_s, is_synchronous=is_synchronous)
-    run = Simulation(SimPlan(3, kinds=(), scenario=scenario), links={})
-    with (
-        closing(run),
-        clock_replaced(run.schedule.engine_clock),
-        without_logs_and_gc(),
-        pytest.MonkeyPatch.context() as patch,
-    ):
+    with pytest.MonkeyPatch.context() as patch:
         # Use the product's timeouts, because the simulator's are shorter than two slow round trips.
         patch.setattr(clients, "SILENCE_S_MAX", SILENCE_S_MAX)
         patch.setattr(settings, "LIMITS", replace(settings.LIMITS, request_timeout_s=LimitsConfig().request_timeout_s))
-        yield run
+        run = Simulation(SimPlan(3, kinds=(), scenario=scenario), links={})
+        with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
+            yield run
 
 
 @contextmanager
