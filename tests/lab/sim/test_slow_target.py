@@ -8,12 +8,13 @@ from dataclasses import replace
 import pytest
 
 from raftpay.client.core import SILENCE_S_MAX
-from raftpay.config import LimitsConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown
-from raftpay.lab.sim import clients, settings
-from raftpay.lab.sim.cluster import program_for
+from raftpay.lab.sim.client_history import ClientHistory
+from raftpay.lab.sim.clients import ClientProcess
+from raftpay.lab.sim.lasting_faults import LastingFaults
 from raftpay.lab.sim.node import leader_of
 from raftpay.lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay.lab.sim.settings import client_address
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Account
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
@@ -37,9 +38,19 @@ class Primary:
         self.writer = self.program("127.0.0.3:5")
 
     def program(self, address):
-        world = self.run.cluster.world
-        self.run.standby._programs.append(program_for(world, address, world.names, self.run._rng))
-        return self.run.standby._programs[-1]
+        """Return a client with the product's patience. The simulator's is shorter than two slow round trips."""
+        world, trace = self.run.cluster.world, self.run.trace
+        program = ClientProcess(
+            address,
+            [*map(client_address, world.names)],
+            self.run._rng,
+            sockets=world.sockets,
+            client_history=ClientHistory(trace),
+            trace=trace,
+            silence_s_max=SILENCE_S_MAX,
+        )
+        self.run.standby._programs.append(program)
+        return program
 
     @property
     def leader(self):
@@ -72,13 +83,11 @@ class Primary:
 @contextmanager
 def simulated(*, is_synchronous, lease_s):
     scenario = replace(ARMED, lease_s=lease_s, is_synchronous=is_synchronous)
-    with pytest.MonkeyPatch.context() as patch:
-        # Use the product's timeouts, because the simulator's are shorter than two slow round trips.
-        patch.setattr(clients, "SILENCE_S_MAX", SILENCE_S_MAX)
-        patch.setattr(settings, "LIMITS", replace(settings.LIMITS, request_timeout_s=LimitsConfig().request_timeout_s))
-        run = Simulation(SimPlan(3, kinds=(), scenario=scenario), links={})
-        with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
-            yield run
+    # Planning a slow target gives the nodes the product's request timeout. The tests set the latency themselves.
+    plan = SimPlan(3, kinds=(), scenario=scenario, lasting=LastingFaults(target_latency_s=1.0))
+    run = Simulation(plan, links={})
+    with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
+        yield run
 
 
 @contextmanager
