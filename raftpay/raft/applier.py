@@ -59,7 +59,8 @@ class Applier:
         """
         state = self._state
         first, last = state.applied_index + 1, state.commit_index
-        if first > last or self.is_paused or not self._gate.admits(first):
+        # Ask the gate even during a pause. The followers can then apply the entry, and show that this node is stuck.
+        if first > last or not self._gate.admits(first) or self.is_paused:
             return
         self.due_index = last
         for entry in self._log.committed(first, first if self._is_preparing else last):

@@ -508,7 +508,8 @@ class Engine:
         heartbeat = self.replication.heartbeat(self.cross_checks.to_followers())
         for peer in peers:
             if self.gate.was_used:
-                self._send(peer, Applied(self.applied_index))
+                # Include an entry that is released but still waits here, so that a follower can show that it need not.
+                self._send(peer, Applied(max(self.applied_index, self.gate.passed_index)))
             self._send(peer, heartbeat)
 
     def _send(self, peer: str, message: Message) -> None:

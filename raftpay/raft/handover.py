@@ -6,7 +6,8 @@ These are all the reasons for which a leader hands over:
 | --- | --- | --- |
 | an operator asks, or the node stops | the named node, or the fittest | `to_one_of`, `to_another` |
 | its disk is full | each follower with space in turn, if a majority has space | `cannot_serve` |
-| a damaged file or index holds it up (replica/replica.py) | each follower in turn | `cannot_serve` |
+| its index is being rebuilt (replica/replica.py) | each follower in turn | `cannot_serve` |
+| it cannot apply an entry, or has lost files | a peer that has applied it, or has its files | `hand_over_if_stuck` |
 | it waits for the backup target | a peer whose probes pass while its own fail | `hand_over_if_cut_off_from_target` |
 | its processor, disk or links are slow (node_health.py) | a peer that is clearly better | `step_aside_if_sick` |
 | its clock is wrong | a peer whose clock is right | `_hand_over_if_clock_wrong` |
@@ -60,6 +61,9 @@ _ROUND_TRIPS: Final = 3
 # A peer does better with the backup target if it passes this many probes in a row while the leader passes none. After
 # an outage that all nodes shared, the leader's probe may hang for a few seconds longer than another node's.
 _PROBES_AHEAD: Final = 4
+
+# A leader is stuck if a peer has done better for this many seconds in a row.
+_STUCK_SECONDS: Final = 2
 
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
 
@@ -116,6 +120,9 @@ class Handover:
         # The members that should not lead, according to the latest health check in this term.
         self._unfit: list[str] = []
         self._target_comparison = TargetComparison()
+        # The applied index a second ago, and for how many seconds in a row this leader has been stuck.
+        self._applied_index = 0
+        self._stuck_seconds = 0
         # The time since which the cluster has been healthy. It is set to a future time to delay the next handover.
         self._healthy_since_s = now()
         self._task: asyncio.Task[None] | None = None
@@ -213,6 +220,25 @@ class Handover:
             level = [name for name in self._successors(0) if name in better]
             self._ask_one_with_space("this node cannot use the backup target", level)
 
+    def hand_over_if_stuck(self) -> None:
+        """Hand over if this leader cannot apply an entry or has lost files, unlike a peer. Called once a second.
+
+        Why an entry waits does not matter. It may need a damaged file, a disk that hangs, or memory that is not freed.
+        """
+        engine, peers = self._engine, self._health.peers
+        has_applied = engine.applied_index != self._applied_index
+        self._applied_index = engine.applied_index
+        if self._health.own.has_lost_files:
+            why = "this node has lost files that it cannot replace"
+            better = [name for name, health in peers.items() if not health.has_lost_files]
+        else:
+            why = f"this node cannot apply entry {engine.applied_index + 1}"
+            history = engine.membership.history
+            better = [name for name in peers if not has_applied and history.has_up_to(name, engine.applied_index + 1)]
+        self._stuck_seconds = self._stuck_seconds + 1 if better and self._is_leading else 0
+        if self._stuck_seconds >= _STUCK_SECONDS:
+            self._ask_one_with_space(why, [name for name in self._successors(0) if name in better])
+
     def tick(self) -> None:
         """Check whether this leader has a reason to hand over, and start the handover if so."""
         if self._engine.state.role != LEADER:
@@ -300,8 +326,8 @@ class Handover:
             return
         survey = HealthSurvey(self._health.peers | {name: own}, voters(engine.membership.members))
         sick = [other for other, health in survey.health.items() if health.is_resting or survey.sickness(other)]
-        cut_off = [other for other, health in survey.health.items() if _has_lost_target(health)]
-        self._unfit = sick + cut_off + self._health.silent + sorted(engine.full_disks.followers)
+        unable = [other for other, health in survey.health.items() if _has_lost_target(health) or health.has_lost_files]
+        self._unfit = sick + unable + self._health.silent + sorted(engine.full_disks.followers)
         is_quiet = own.sent_bytes_s < BULK_BYTES_S
         if (round_trip_s := survey.round_trip_s(name)) < inf:
             engine.timeouts.pinged(round_trip_s, is_quiet=is_quiet)

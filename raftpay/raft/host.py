@@ -18,6 +18,9 @@ class RaftHost(Protocol):
     def is_refusing_writes(self) -> bool:
         """Return whether this node refuses payments although it leads."""
 
+    def has_lost_files(self) -> bool:
+        """Return whether this node lacks files that it cannot replace, so that it would refuse payments as a leader."""
+
     def has_seen_target(self) -> bool | None:
         """Return whether this node has checked the backup target for a takeover by another cluster.
 

@@ -217,6 +217,8 @@ class HealthStats(Struct, frozen=True, array_like=True):
     has_seen_target: bool | None = False
     # None from 0.5.0, which does not probe the target.
     target: TargetAccess | None = None
+    # True if files that the node needs for a start were deleted, and it has not been able to replace them.
+    has_lost_files: bool = False
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):

@@ -145,6 +145,7 @@ class RaftNode:
             step_aside_policy,
         )
         self.health.on_second.append(self._handover.step_aside_if_sick)
+        self.health.on_second.append(self._handover.hand_over_if_stuck)
         self.health.on_second.append(self._handover.hand_over_if_cut_off_from_target)
 
     def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:

@@ -165,6 +165,7 @@ class HealthMonitor:
             is_refusing=self._host.is_refusing_writes(),
             has_seen_target=self._host.has_seen_target(),
             target=self._host.target_access(),
+            has_lost_files=self._host.has_lost_files(),
         )
         self._begin_second()
         for callback in self.on_second:

@@ -3,7 +3,7 @@
 Raft commits as always. But while the state machine says so, a node applies the next entry only if
 
 1. this node leads, and its host has released the entry, or
-2. another node has applied the entry.
+2. another node has applied the entry, or begun to.
 
 Whether an entry needs a release follows from the entries before it, so all nodes agree, also after a restart. Replies,
 reads, events and snapshots all come from applied entries, so none of them can reveal an entry that is held.

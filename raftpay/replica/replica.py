@@ -244,8 +244,6 @@ class Replica:
             if name not in self.snapshots.tables.damaged and name in self.scrubber.table_files:
                 resume()
                 return
-            if self.raft.is_ready:
-                self.raft.cannot_serve(f"this node's {name} is damaged, and no peer has supplied a copy yet")
             self._pause = asyncio.get_running_loop().call_later(_REPAIR_RETRY_S, resume)
 
         self.scrubber.check_soon(name, checked)

@@ -131,6 +131,10 @@ class Lifecycle:
         return self._fence is not None and self._machine.epoch.is_open and self._fence.is_fenced
 
     @property
+    def has_lost_files(self) -> bool:
+        return bool(self._host.host_refusal())
+
+    @property
     def may_reject_token(self) -> bool:
         return self._raft.is_ready and RULES[self.state].may_reject_token
 

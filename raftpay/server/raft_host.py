@@ -31,6 +31,9 @@ class ServerRaftHost:
     def is_refusing_writes(self) -> bool:
         return bool(self._group_commit.refusal)
 
+    def has_lost_files(self) -> bool:
+        return self._lifecycle.has_lost_files
+
     def has_seen_target(self) -> bool | None:
         return None if self._fence is None else self._fence.has_seen_target
 

@@ -68,6 +68,9 @@ class PlainHost:
     def is_refusing_writes(self) -> bool:
         return False
 
+    def has_lost_files(self) -> bool:
+        return False
+
     def has_seen_target(self) -> bool | None:
         return None
 

@@ -33,6 +33,23 @@ def test_leader_and_followers_stop_without_their_journals(run_cluster: RunCluste
     run_scenario(scenario)
 
 
+def test_a_leader_that_alone_cannot_replace_a_file_hands_over(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with watched(run_cluster) as (cluster, _):
+            leader = await cluster.leader()
+            name = leader.replica.archive.files[0].name
+            leader.raft.files.connected = list  # No peer's copy gets through.
+
+            (leader.node_config.data / name).unlink()
+            await until(lambda: name in leader.service.group_commit.refusal)
+            await until(lambda: leader.raft.leader not in (None, leader.name))
+
+            client = await cluster.client(await cluster.leader())
+            assert not any(await results_of(client, Transfer("late", "alice", "bob", 1)))
+
+    run_scenario(scenario)
+
+
 def test_snapshots_and_sealed_files_are_replaced_and_writes_wait_for_those_that_cannot_be(
     run_cluster: RunCluster, tmp_path: Path
 ) -> None:

@@ -22,8 +22,7 @@ from raftpay.storage.table_files import is_replaceable, is_table_file
 # The seconds that each request takes at a slow target.
 LATENCIES_S: Final = (0.1, 0.3, 1.0)
 SLOW_LINK_S: Final = (0.5, 1.5)
-# The minority includes the leader in this fraction of the runs.
-_LEADER_SHARE: Final = 0.6
+_STUCK_EVERY_S: Final = 0.2
 
 
 class MinorityFault(Enum):
@@ -35,6 +34,7 @@ class MinorityFault(Enum):
     DEAF = "they hear nothing from the majority"
     MUTE = "the majority hears nothing from them"
     HALF_CUT = "they reach only some of the majority"
+    STUCK = "they store entries and vote, but cannot apply any, as if a file that they need were beyond repair"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +42,8 @@ class LastingFaults:
     """The conditions that last in one run. Tests may write their own."""
 
     minority: MinorityFault | None = None
+    # Whether the minority is to include the leader.
+    strikes_leader: bool = True
     # If not 0, every request to the backup target takes this long, and leadership changes once.
     target_latency_s: float = 0.0
     is_target_away: bool = False
@@ -60,6 +62,7 @@ class LastingFaults:
         return cls(
             # A node without history is the run's minority, because it may need the others' copies.
             minority=None if withholds_history else rng.choice([None, MinorityFault.DEAD, *MinorityFault]),
+            strikes_leader=rng.random() < 0.6,
             target_latency_s=rng.choice(LATENCIES_S) if target == "slow" else 0.0,
             is_target_away=target == "away",
             is_old_site_silent=rng.random() < 0.5,
@@ -76,8 +79,10 @@ class LastingFaultInjector:
         self._faults, self._cluster = faults, cluster
         self._world, self._trace = cluster.world, cluster.world.invariants.trace
         self._endings: list[Callable[[], object]] = []
+        # For each stuck node, the function that lets it apply entries again.
+        self._resumes: dict[str, Callable[[], None]] = {}
+        self._is_lifted = False
         self.minority: list[SimNode] = []
-        self.damaged_file = ""
 
     @property
     def majority(self) -> list[SimNode]:
@@ -110,6 +115,8 @@ class LastingFaultInjector:
     def lift(self) -> None:
         self._trace.note("the lasting faults end")
         self._world.history_supply.resume()
+        self._is_lifted = True
+        self._endings += self._resumes.values()
         while self._endings:
             self._endings.pop()()
 
@@ -117,7 +124,7 @@ class LastingFaultInjector:
         """Return as many nodes as the cluster can do without, given the damage that the random faults have left."""
         candidates = [member for member in self._cluster.members if not member.is_absent]
         self._rng.shuffle(candidates)
-        if self._rng.random() < _LEADER_SHARE:
+        if self._faults.strikes_leader:
             leader = leader_of(candidates)
             candidates.sort(key=lambda member: member is not leader)
         chosen: list[SimNode] = []
@@ -149,6 +156,16 @@ class LastingFaultInjector:
             case MinorityFault.HALF_CUT:
                 cut = self._rng.sample(outwards, self._rng.randint(1, max(1, len(others) - 1)))
                 self._block([*cut, *(way[::-1] for way in cut)])
+            case MinorityFault.STUCK:
+                self._keep_stuck(member)
+
+    def _keep_stuck(self, member: SimNode) -> None:
+        """Pause applying on the node, and again whenever it has restarted or some finished work has resumed it."""
+        if self._is_lifted:
+            return
+        if (process := member.process) is not None and process.is_open:
+            self._resumes[member.name] = partial(process.loop.deliver, process.raft.pause_applying())
+        self._world.schedule.after(_STUCK_EVERY_S, self._keep_stuck, member)
 
     def _block(self, ways: list[tuple[str, str]]) -> None:
         for way in ways:
@@ -176,7 +193,6 @@ class LastingFaultInjector:
             return
         member, name = self._rng.choice(choices)
         self._trace.note("for good", "damaged", member.name, name)
-        self.damaged_file = name
         member.end(why="killed, a file of it is damaged")
         member.is_damaged = True
         if is_table_file(name):

@@ -24,7 +24,7 @@ from raftpay.lab.sim.clients import ClientProcess
 from raftpay.lab.sim.cluster import SimCluster
 from raftpay.lab.sim.lasting_faults import LastingFaultInjector, LastingFaults
 from raftpay.lab.sim.trace import ViolationError
-from raftpay.ledger.types import Account, Transfer
+from raftpay.ledger.types import Account, Transfer, TransferFlag
 
 RESUME_S: Final = 12.0
 RESUME_ROUND_TRIPS: Final = 25
@@ -110,6 +110,7 @@ class ProgressChecker:
         self._payments = RequestSeries("payment with its event", self._now_s)
         self._reads = RequestSeries("read", self._now_s)
         self._numbers = count()
+        self.unanswered_old_payments = 0
         # The position in the events, or None until the client's accounts are open.
         self._cursor: str | None = None
 
@@ -202,15 +203,19 @@ class ProgressChecker:
         await self._program.client.lookup_accounts([_TO], deadline_s=_DEADLINE_S)
 
     def _begin_old_payment(self, number: int) -> None:
-        """Keep sending a payment whose id sorts among the workload's first ones, so that only history can tell."""
+        """Keep capturing one of the workload's first transfers. That will be refused, but only history can tell."""
 
         async def send() -> None:
             await asyncio.sleep(number * _THINK_S)
             while True:
                 with suppress(ClientError):
-                    transfer = Transfer(f"t2{number}-lasting", _FROM, _TO, 1)
+                    transfer = Transfer(
+                        f"~old-{number}", _FROM, _TO, 1, flags=TransferFlag.POST_PENDING, target_id=f"t{number + 1}"
+                    )
                     await self._program.client.create_transfers([transfer], deadline_s=_DEADLINE_S)
+                    self.unanswered_old_payments -= 1
                     return
                 await asyncio.sleep(_THINK_S)
 
+        self.unanswered_old_payments += 1
         self._program.begin(send)

@@ -165,9 +165,6 @@ class Simulation:
         self.cluster = SimCluster(world, rng, later=f"n{len(names) + 1}" if "membership" in run.kinds else "")
         self.members, self.faults = self.cluster.members, self.cluster.faults
         self.standby = SimStandby(run.seed, self.cluster, self.backup, number=len(names) + 2)
-        if self.lasting is not None:
-            world.history_supply.is_on_demand = self.lasting.withholds_history
-            self.standby.keeps_primary_away = True
         self.trials = RestoreTrial(run.seed, self.cluster, self.backup, number=len(names) + 2)
         self.backup_health = BackupHealthChecker(run.seed, self.cluster, self.backup, wait=self._wait, pay=self._pay)
         self.workload = Workload(
@@ -227,6 +224,9 @@ class Simulation:
 
     def begin(self) -> None:
         """Start the nodes, the clients and the fault plan. If the links are slow, also run until the first fault."""
+        if self.lasting is not None:
+            self.cluster.world.history_supply.is_on_demand = self.lasting.withholds_history
+            self.standby.keeps_primary_away = True
         self.cluster.start()
         self.cluster.bootstrap()
         self.workload.start()

@@ -1,0 +1,117 @@
+"""A simulated cluster goes on while a fault lasts. progress_checks.py has the rules."""
+
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
+from raftpay.lab.sim.lasting_faults import LastingFaults, MinorityFault
+from raftpay.lab.sim.settings import SEALED_EARLY, SimSettings
+from raftpay.lab.sim.simulation import SimPlan, Simulation
+from raftpay.lab.sim.trace import ViolationError
+from raftpay.raft.handover import Handover
+from raftpay.replica.start_repair import StartRepair
+from tests.lab.sim.test_failover import run
+
+pytestmark = pytest.mark.usefixtures("simulator")
+
+SYNCHRONOUS = BackupScenario(lease_s=LEASE_S, is_synchronous=True)
+LEASED = BackupScenario(lease_s=LEASE_S)
+SEED = 4
+
+
+def simulation_with(
+    lasting: LastingFaults, scenario: BackupScenario | None = None, *, nodes: int = 3, requests: int = 30
+) -> Simulation:
+    plan = SimPlan(SEED, nodes, requests, kinds=(), scenario=scenario, lasting=lasting)
+    return Simulation(plan, links={}, settings=small_files(Simulation(plan).cluster.world.settings))
+
+
+def small_files(settings: SimSettings) -> SimSettings:
+    snapshots = replace(settings.replica.snapshots, log_bytes_max=2048, tail_bytes=0)
+    sizes = structs.replace(SEALED_EARLY, group_accounts=4)
+    return replace(settings, replica=replace(settings.replica, sizes=sizes, snapshots=snapshots))
+
+
+@pytest.mark.parametrize("fault", MinorityFault)
+@pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.long)])
+def test_a_majority_goes_on_without_a_minority_that_had_the_leader(fault: MinorityFault, nodes: int) -> None:
+    simulation = simulation_with(LastingFaults(minority=fault), nodes=nodes)
+
+    run(simulation)
+
+    minority = [member.name for member in simulation.progress.injector.minority]
+    assert len(minority) == nodes // 2
+    assert simulation.invariants.leaders[min(simulation.invariants.leaders)] in minority
+
+
+@pytest.mark.parametrize("scenario", [None, SYNCHRONOUS], ids=["no backup", "synchronous"])
+def test_a_leader_that_cannot_apply_entries_must_hand_over(scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+    stuck = LastingFaults(minority=MinorityFault.STUCK)
+    run(simulation_with(stuck, scenario))
+
+    monkeypatch.setattr(Handover, "hand_over_if_stuck", lambda _: None)
+    with pytest.raises(ViolationError, match="payments go on while a fault lasts"):
+        run(simulation_with(stuck, scenario))
+
+
+@pytest.mark.parametrize(
+    ("scenario", "latency_s"),
+    [
+        (SYNCHRONOUS, 0.3),
+        (LEASED, 1.0),
+        pytest.param(SYNCHRONOUS, 1.0, marks=pytest.mark.long),
+        pytest.param(LEASED, 0.3, marks=pytest.mark.long),
+    ],
+)
+def test_a_new_leader_takes_payments_however_slow_the_target_stays(scenario: BackupScenario, latency_s: float) -> None:
+    simulation = simulation_with(LastingFaults(target_latency_s=latency_s), scenario)
+
+    run(simulation)
+
+    assert len(simulation.invariants.leaders) == 2
+
+
+@pytest.mark.parametrize("scenario", [SYNCHRONOUS, LEASED, BackupScenario()], ids=["synchronous", "lease", "no lease"])
+def test_a_target_that_stays_away_causes_no_election(scenario: BackupScenario) -> None:
+    simulation = simulation_with(LastingFaults(is_target_away=True), scenario)
+
+    run(simulation)
+
+    assert len(simulation.invariants.leaders) == 1
+
+
+@pytest.mark.parametrize("is_silent", [pytest.param(True, marks=pytest.mark.long), False], ids=["silent", "running"])
+def test_the_replaced_site_slows_no_client_down(is_silent: bool) -> None:
+    lasting = LastingFaults(is_old_site_silent=is_silent, target_latency_s=0.3)
+    simulation = simulation_with(lasting, replace(SYNCHRONOUS, ending=ScenarioEnding.RESTORE))
+
+    run(simulation)
+
+    assert simulation.standby.cluster.world.site.backup.synchronous
+
+
+@pytest.mark.long
+def test_requests_that_wait_for_history_for_ever_delay_no_others() -> None:
+    scenario = replace(LEASED, ending=ScenarioEnding.RESTORE, is_lazy=True)
+    simulation = simulation_with(LastingFaults(withholds_history=True), scenario, requests=150)
+
+    run(simulation)
+
+    assert simulation.standby.missing_at_start
+    assert simulation.progress.unanswered_old_payments
+
+
+def test_a_node_that_the_majority_needs_must_start_with_a_damaged_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def give_up(_repair, error):
+        raise error
+
+    lasting = LastingFaults(minority=MinorityFault.DEAD, damages_file=True)
+    simulation = simulation_with(lasting, requests=100)
+    run(simulation)
+    assert simulation.invariants.counts.start_repairs
+
+    monkeypatch.setattr(StartRepair, "repair", give_up)
+    with pytest.raises(ViolationError, match="payments go on while a fault lasts"):
+        run(simulation_with(lasting, requests=100))
