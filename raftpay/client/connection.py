@@ -22,6 +22,8 @@ from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
 
 CONNECT_TIMEOUT_S: Final = 1.0
+# How long a request that could go to another node waits for a connection. The dial goes on without it.
+HEAD_START_S: Final = 0.1
 # The size limit of a response. It fits the longest linked chain, even if every event has the largest metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
@@ -29,6 +31,7 @@ UNANSWERED_MAX: Final = 1024
 GREET_EVERY_S: Final = 5.0
 # How long a search for the live ledger waits for nodes to answer. Its result is then reused for the same time.
 SEARCH_S: Final = 0.75
+_TICK_S: Final = 0.001
 
 # The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
 ReplyOrError = RpcResponse | ConnectionError
@@ -37,6 +40,10 @@ OnReply = Callable[[ReplyOrError], None]
 
 class TokenRefusedError(ConnectionError):
     """A node has refused the client's token as invalid or missing. Trying another node would not help."""
+
+
+class _DialTimeoutError(ConnectionError):
+    """An address has neither answered nor refused for CONNECT_TIMEOUT_S."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,7 +242,9 @@ class Connection(asyncio.Protocol):
             timeouts.on_silence(self)
         else:
             next_s -= silent_s
-        self._watchdog = self._loop.call_later(min(next_s, timeouts.silence_s_max - silent_s), self._watch)
+        # A rounding error can leave a remainder so small that the loop's clock would never pass it.
+        next_s = max(_TICK_S, min(next_s, timeouts.silence_s_max - silent_s))
+        self._watchdog = self._loop.call_later(next_s, self._watch)
 
 
 class ConnectionPool:
@@ -252,6 +261,8 @@ class ConnectionPool:
         self._timeouts, self._secure, self._given = timeouts, secure, given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
+        # The addresses that were too slow to connect and have not connected since, each with its last error.
+        self._overdue: dict[str, OSError] = {}
         # What the client knows about its ledger. Until it has met an open ledger, each request needs a new handshake.
         self.known: Final = known
         self.is_closed = False
@@ -274,21 +285,33 @@ class ConnectionPool:
             return None
         return None if connection.epoch.is_copy and self.known.is_foreign_copy(connection.epoch) else connection
 
-    async def connect(self, address: str) -> Connection:
-        """Return an open connection to this address. Raises OSError if none can be opened."""
+    async def connect(self, address: str, *, has_choice: bool = False) -> Connection:
+        """Return an open connection to this address. Raises OSError if none can be opened.
+
+        Pass `has_choice` if the caller will try other nodes and then this one again. A silent address then delays only
+        the first such call, by HEAD_START_S. Later calls dial it again, but raise at once until it has connected.
+        """
         connection = self._greeted(address)
         if connection is not None:
             return connection
         task = self._begin_dial(address)
         # Several requests may wait for this task. With a plain `await`, cancelling one of them would cancel the task.
-        await asyncio.wait({task})
+        await asyncio.wait({task}, timeout=self._patience_s(address) if has_choice else None)
         if task.cancelled():
             raise ConnectionError("the client was closed")
-        dialled = task.result()
+        dialled = task.result() if task.done() else self._overdue.setdefault(address, ConnectionError("no answer yet"))
         if isinstance(dialled, OSError):
             # Raise a copy for each waiting request, because a traceback belongs to one task.
             raise type(dialled)(*dialled.args)
         return dialled
+
+    def _patience_s(self, address: str) -> float | None:
+        """Return how long a request that has a choice waits for this address, or None to wait for the dial's end."""
+        connection, error = self._open.get(address), self._overdue.get(address)
+        # These two nodes are not silent. The reply to this dial must reach the request, however long it takes.
+        if (connection is not None and connection.is_open) or isinstance(error, TokenRefusedError):
+            return None
+        return HEAD_START_S if error is None else 0.0
 
     async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
         """Return why a request should go to another cluster instead of this node, or "" if this node is fine.
@@ -322,9 +345,13 @@ class ConnectionPool:
         return [connection.epoch for connection in self._open.values() if connection.is_open]
 
     async def _search_live(self) -> None:
-        """Send a handshake to all known nodes, and wait until one reports the live ledger or the search times out."""
+        """Send a handshake to all known nodes, and wait until one reports the live ledger or the search times out.
+
+        Do not wait for an address that was silent throughout its last dial. Its reply counts from when it arrives.
+        """
         if self._loop.time() > self._search_end_s + SEARCH_S:
-            self._search = [self._greet_again(address) for address in self._addresses()]
+            asked = {address: self._greet_again(address) for address in self._addresses()}
+            self._search = [asked[one] for one in asked if not isinstance(self._overdue.get(one), _DialTimeoutError)]
             self._search_end_s = self._loop.time() + SEARCH_S
         while not any(map(self.known.clusters.is_live, self._greetings())):
             awaited, left_s = [one for one in self._search if not one.done()], self._search_end_s - self._loop.time()
@@ -409,6 +436,14 @@ class ConnectionPool:
         return task
 
     async def _dial(self, address: str) -> Connection | OSError:
+        dialled = await self._try_dial(address)
+        if not isinstance(dialled, OSError):
+            self._overdue.pop(address, None)
+        elif address in self._overdue or isinstance(dialled, _DialTimeoutError):
+            self._overdue[address] = dialled
+        return dialled
+
+    async def _try_dial(self, address: str) -> Connection | OSError:
         try:
             tls = None if self._secure is None else self._secure()
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -421,7 +456,7 @@ class ConnectionPool:
         except (ConfigError, ProtocolError) as error:
             return ConnectionError(str(error))
         except TimeoutError:
-            return ConnectionError(f"no connection within {CONNECT_TIMEOUT_S:g} s")
+            return _DialTimeoutError(f"no connection within {CONNECT_TIMEOUT_S:g} s")
         except OSError as error:
             return error
         self._open[address] = connection

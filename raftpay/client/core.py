@@ -51,6 +51,7 @@ from raftpay.protocol import (
     RequestType,
     RetryKind,
     Scan,
+    Write,
 )
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 from raftpay.wire.tls import client_tls
@@ -361,8 +362,8 @@ class ClientCore:
         params = encode_params(operation, request)
         deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
         is_action = operation.kind is RetryKind.NOT_IDEMPOTENT
-        # Non-idempotent writes and linearizable reads of the ledger go to the leader. The rest may go to any node.
-        wants_leader = is_action or (isinstance(request, ReadRequest) and read == "linearizable")
+        # Writes and linearizable reads of the ledger go to the leader. The rest may go to any node.
+        wants_leader = isinstance(operation, Write) or (isinstance(request, ReadRequest) and read == "linearizable")
         if not wants_leader and address is None:
             session.discovery.refresh()
         retry_state = RetryState(

@@ -6,29 +6,37 @@ its clients. So does a follower that a caller has chosen with `address`, because
 """
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from raftpay.client.connection import Connection, ConnectionPool
+from raftpay.client.live_ledger import KnownClusters, greeting_of
 from raftpay.client.routing import Router
 from raftpay.errors import ProtocolError
-from raftpay.protocol import NodeStatus, Operations, Request
+from raftpay.protocol import NodeStatus, Operations, Request, Welcome
+from raftpay.protocol.ledger_state import LedgerState, state_of
 from raftpay.wire.rpc import RpcResponse, decode_value
 
 ANSWER_S_MAX: Final = 0.5
 
 
 class LeaderProbe:
-    """Runs the probes for a new leader, at most one at a time for each silent connection."""
+    """Runs the probes for a new leader. It asks all nodes at once, because some of them may be silent too."""
 
     def __init__(self, connections: ConnectionPool, router: Router) -> None:
         self._connections = connections
         self._router = router
-        self._probes: dict[Connection, asyncio.Task[None]] = {}
+        # The probes in progress, by the silent connection and the address that is asked about it.
+        self._probes: dict[tuple[Connection, str], asyncio.Task[None]] = {}
 
     def begin(self, silent: Connection) -> None:
-        if silent not in self._probes:
-            task = self._probes[silent] = asyncio.create_task(self._probe(silent))
-            task.add_done_callback(lambda _: self._probes.pop(silent, None))
+        for address in self._router.others(silent.address):
+            if (silent, address) not in self._probes:
+                task = self._probes[silent, address] = asyncio.create_task(self._probe(silent, address))
+                task.add_done_callback(partial(self._forget, (silent, address)))
+
+    def _forget(self, key: tuple[Connection, str], _: asyncio.Task[None]) -> None:
+        del self._probes[key]
 
     async def close(self) -> None:
         tasks = list(self._probes.values())
@@ -36,17 +44,17 @@ class LeaderProbe:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _probe(self, silent: Connection) -> None:
-        for address in self._router.others(silent.address):
-            status = await self._status(address, silent)
-            named = status.leader_address if status is not None else None
-            if named is None or named == silent.address:
-                continue
-            leader = status if named == address else await self._status(named, silent)
-            if leader is not None and _replaces(leader, silent) and not self._router.is_pinned_follower(silent.address):
-                self._router.accept_leader_hint(named, by=silent.address)
-                silent.abort(f"it is silent, and {leader.name} leads now")
-                return
+    async def _probe(self, silent: Connection, address: str) -> None:
+        status = await self._status(address, silent)
+        named = status.leader_address if status is not None else None
+        if named is None or named == silent.address:
+            return
+        leader = status if named == address else await self._status(named, silent)
+        if leader is None or not silent.is_open or self._router.is_pinned_follower(silent.address):
+            return
+        if _replaces(leader, silent.epoch, self._connections.known.clusters):
+            self._router.accept_leader_hint(named, by=silent.address)
+            silent.abort(f"it is silent, and {leader.name} leads now")
 
     async def _status(self, address: str, silent: Connection) -> NodeStatus | None:
         """Return the status of the node at this address, or None if it does not answer or is the silent node itself."""
@@ -66,7 +74,11 @@ class LeaderProbe:
             return None
 
 
-def _replaces(leader: NodeStatus, silent: Connection) -> bool:
-    """Return whether `leader` now leads the silent node's ledger, and not a standby or a test copy of that ledger."""
-    epoch, own = leader.epoch, silent.epoch
-    return leader.is_ready and epoch.is_copy == own.is_copy and (epoch.is_open or epoch.number == own.number)
+def _replaces(leader: NodeStatus, silent: Welcome, clusters: KnownClusters) -> bool:
+    """Return whether `leader` now leads the silent node's ledger, and not a standby, a predecessor or a test copy."""
+    epoch = leader.epoch
+    if not leader.is_ready or epoch.is_copy != silent.is_copy or clusters.is_replaced(greeting_of(leader)):
+        return False
+    is_same_cluster = epoch.number == silent.number and leader.founding_id == silent.founding_id
+    # Do not go by `epoch.is_open`: a replaced leader with a synchronous backup never applies its closing entry.
+    return is_same_cluster or state_of(leader) is LedgerState.LIVE

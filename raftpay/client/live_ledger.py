@@ -55,18 +55,30 @@ class KnownClusters:
         # For each bootstrap id, the handshake reply that had the newest member list.
         self._newest: dict[int, Welcome] = {}
         self._replaced: set[int] = set()
+        # The clusters that were standbys or closed at their last handshake.
+        self._passive: set[int] = set()
 
     def meet(self, address: str, node: Welcome) -> None:
         if node.is_copy:
             return
         if node.is_open or node.is_ended:
             self._replaced.update(filter(None, node.ancestors))
+        if state_of(node) in (LedgerState.STANDBY, LedgerState.CLOSED):
+            self._passive.add(node.founding_id)
+        elif node.is_open:
+            self._passive.discard(node.founding_id)
         known = self._newest.get(node.founding_id)
         is_newer = known is None or node.members_index > known.members_index
         if is_newer and address in (*node.members, *self.members):
             self._newest[node.founding_id] = node
             members = list(dict.fromkeys(member for one in self._newest.values() for member in one.members))
             self.members, self.former = members, {*self.former, *self.members} - set(members)
+
+    @property
+    def serving(self) -> set[str]:
+        """The client addresses of the clusters that have answered, unless they are standbys, closed or replaced."""
+        idle = self._passive | self._replaced
+        return {member for one in self._newest.values() if one.founding_id not in idle for member in one.members}
 
     def is_replaced(self, node: Welcome) -> bool:
         return node.founding_id in self._replaced

@@ -144,6 +144,11 @@ class RetryState:
         """Whether any attempt of this write has taken effect, may have, or still may. Always False for a query."""
         return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
 
+    @property
+    def has_choice(self) -> bool:
+        """Whether the request can go to another node if its present one does not connect."""
+        return not self._is_tried_once and bool(self.router.others(self.address))
+
     def method_for(self, node: Welcome) -> str:
         """Choose `faster_method`, if any, unless the node is too old for it, as its handshake shows."""
         faster = self.faster_method

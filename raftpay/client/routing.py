@@ -1,7 +1,7 @@
 """Chooses the node that a request goes to, from what the client knows of the members and the leader. It does no I/O.
 
-A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. retries.py decides
-what a failed attempt means.
+A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail. Every request
+tries the cluster that serves the ledger before the other site. retries.py decides what a failed attempt means.
 """
 
 import random
@@ -32,6 +32,8 @@ class Router:
         self._given: Final = addresses
         # The addresses that are tried only after all others have been tried.
         self._reserve: set[str] = set()
+        # The addresses of the cluster that serves the ledger, as far as the handshakes show.
+        self._serving: set[str] = set()
         # Nodes are tried round-robin from this position. It starts at random, so that many clients spread their load.
         self._turn = rng.randrange(len(self._addresses))
         self.rng: Final = rng
@@ -65,6 +67,7 @@ class Router:
         for address in (*clusters.members, *self._given):
             self._learn(address)
         self._reserve = gone or set(clusters.members).difference(self._given)
+        self._serving = clusters.serving
 
     def first_seeker(self, request: RoutedRequest) -> RoutedRequest:
         """Register a request as searching for the leader, and return the first such request, which does the asking."""
@@ -88,7 +91,8 @@ class Router:
             return self.leader
         untried = [address for address in self._addresses if address not in tried]
         near = [] if wants_leader else [address for address in untried if address in self.near]
-        best = near or [address for address in untried if address not in self._reserve] or untried
+        usual = [address for address in untried if address not in self._reserve]
+        best = near or [address for address in usual if address in self._serving] or usual or untried
         for _ in self._addresses:
             self._turn = (self._turn + 1) % len(self._addresses)
             if self._addresses[self._turn] in best:

@@ -102,6 +102,13 @@ def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
             lambda leader, other: tell(status_of(other, epoch=EpochInfo(2, is_open=False))), id="a standby leads"
         ),
         pytest.param(lambda leader, other: tell(status_of(other, epoch=EpochInfo(2, is_copy=True))), id="a copy leads"),
+        *(
+            pytest.param(
+                lambda leader, other, standing=standing: tell(status_of(other, founding_id=7, standing=standing)),
+                id=f"the leader of another cluster is {standing}",
+            )
+            for standing in ("closed", "fenced", "unconfirmed")
+        ),
         pytest.param(lambda leader, other: hang_up_before, id="the other hangs up"),
         pytest.param(lambda leader, other: refuse("overloaded"), id="the other is overloaded"),
         pytest.param(lambda leader, other: send_garbage(b"\xc1"), id="the other talks rubbish"),
