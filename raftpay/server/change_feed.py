@@ -59,6 +59,17 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition 
     return position if ledger.changes.has(position) else None
 
 
+def _in_kept_lineage(after: str, epoch: Epoch, bootstrap_id: int, lineages: Lineages) -> str:
+    """Translate a cursor that this ledger gave out before it was opened, if the opening has kept the old lineage.
+
+    A node gives out such cursors if it cannot foresee that (cursor_epoch.py), and so does release 0.5.0.
+    """
+    own = f"{bootstrap_id:x}"
+    if lineage_of(after) != own or lineages.knows(after) or epoch.fork is None or order_of(after) > sum(epoch.fork):
+        return after
+    return lineages.newest.first + after.removeprefix(own)
+
+
 def changes_after(
     ledger: Ledger, request: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
 ) -> Slices[ChangePage]:
@@ -77,7 +88,7 @@ def changes_after(
     if timed and not timed.start():
         position: LedgerPosition | None = yield from ledger.changes.before(since)
     else:
-        position = _position(ledger, request.after, valid)
+        position = _position(ledger, _in_kept_lineage(request.after, epoch, bootstrap_id, lineages), valid)
     if position is not None:
         make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
         page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
@@ -99,6 +110,9 @@ def changes_after(
         raise _cursor_lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
     if request.read == "local" and (lineages.knows(after) or not ledger.time):
         raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
+    if lineages.knows(after) and not (epoch.is_open or epoch.successor or epoch.lineage == bootstrap_id):
+        # The ledger expected to lose nothing, but lacks this event. The opening will report the loss.
+        raise NotCommitted(_UNOPENED)
     raise CursorLost(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
         "read may be gone. Read again from the start, or from a time before the loss, and compare with what you have"
@@ -121,8 +135,13 @@ class ChangeWaiters:
     """
 
     def __init__(
-        self, replica: "Replica", limits: LimitsConfig, answer: Callable[[Call, ChangesRequest], None]
+        self,
+        replica: "Replica",
+        limits: LimitsConfig,
+        cursor_epoch: Callable[[], Epoch],
+        answer: Callable[[Call, ChangesRequest], None],
     ) -> None:
+        self._cursor_epoch = cursor_epoch
         self._replica, self._answer = replica, answer
         self._waiting_max = limits.queue_requests_max
         self._loop = asyncio.get_running_loop()
@@ -134,7 +153,7 @@ class ChangeWaiters:
 
     def submit(self, call: Call, request: ChangesRequest) -> None:
         replica = self._replica
-        valid = _valid_lineages(replica.machine.epoch.lineages(replica.raft.bootstrap_id), request)
+        valid = _valid_lineages(self._cursor_epoch().lineages(replica.raft.bootstrap_id), request)
         position = _position(replica.ledger, request.after, valid)
         if position is None:
             # The cursor is unknown, but this node may only be behind. A linearizable read makes it catch up first.

@@ -48,6 +48,7 @@ from raftpay.server.backup_mode import BackupMode
 from raftpay.server.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
 from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
 from raftpay.server.change_feed import ChangeWaiters
+from raftpay.server.cursor_epoch import CursorEpoch
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.ledger_actions import check_action
@@ -113,7 +114,9 @@ class Service:
         # One check of the ledger's state serves all queries that arrive in an iteration of the event loop, and one
         # serves all that run in a slice of time. These say whether the first has passed, and when the second did.
         self._are_reads_admitted, self._checked_slice = False, -1
-        self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, changes_page))
+        self._cursor_epoch = CursorEpoch(replica).current
+        answer_changes = partial(self._submit_query, changes_page)
+        self.change_waiters = ChangeWaiters(replica, config.limits, self._cursor_epoch, answer_changes)
         self.epochs = EpochOperations(
             config, replica, self.epoch_changer, self.reads, self._refusals, protection=protection
         )
@@ -267,10 +270,11 @@ class Service:
         if call.connection.is_full:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
-        lineage, size_bytes = self._machine.epoch.lineage, self._config.limits.message_bytes_max
+        epoch = self._cursor_epoch()
+        lineage, size_bytes = epoch.lineage, self._config.limits.message_bytes_max
         context = QueryContext(
             self._raft.applied_index,
-            self._machine.epoch,
+            epoch,
             self._raft.bootstrap_id,
             caller.name,
             caller.accounts,

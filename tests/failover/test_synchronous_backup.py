@@ -16,11 +16,11 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord
 from raftpay.client import AsyncClient
-from raftpay.errors import OutcomeUnknown, Rejected, StorageError
+from raftpay.errors import CursorLost, NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.failover import fence, standby, takeover
 from raftpay.health.conditions import evidence_in
-from raftpay.ledger import Transfer
-from raftpay.server import backup_mode
+from raftpay.ledger import AccountsQuery, Transfer
+from raftpay.server import backup_mode, cursor_epoch
 from raftpay.server.node import HOLD_VARIABLE, Node
 from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
 from tests.failover.test_standby import has, pay
@@ -189,6 +189,58 @@ def test_a_restore_keeps_the_lineage_only_if_it_has_the_end_of_the_real_target(
             leader = await opened(new, "open_books")
             assert leader.replica.machine.epoch.lineage == (0 if case == "whole" else leader.raft.bootstrap_id)
             assert has(leader, "t1") == (case != "too early")
+
+    run_scenario(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_foreseen", [True, False])
+def test_the_cursors_of_a_restore_that_lost_nothing_outlast_its_opening(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_foreseen: bool
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as old, AsyncClient(old.config.client_addresses) as reader:
+            _, client = await paying(old, target)
+            await pay(client, "t1")
+            before = await reader.changes_page("start")
+        new = restored(target, tmp_path / "new", synchronous(target))
+        if not is_foreseen:
+            monkeypatch.setattr(cursor_epoch, "has_synchronous_origin", lambda _: False)
+        async with running(new), AsyncClient(new.config.client_addresses) as reader:
+            events = await reader.changes_page("start")
+            accounts = await reader.list_accounts(AccountsQuery(limit=1))
+            if is_foreseen:
+                assert (await reader.changes_page(before.cursor)).cursor == before.cursor
+            await opened(new, "open_books")
+
+            assert (events.items == before.items) == is_foreseen
+            later = await reader.changes_page(events.items[0].cursor, limit=len(before.items) - 1)
+            assert later.items == before.items[1:]
+            if is_foreseen:
+                assert (await reader.list_accounts(AccountsQuery(limit=1, cursor=accounts.cursor))).items
+
+    run_scenario(scenario)
+
+
+def test_a_reader_beyond_the_end_of_a_restore_is_told_to_rewind_only_once_that_is_opened(
+    run_cluster: RunCluster, target: Path, tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(synchronous(target)) as old, AsyncClient(old.config.client_addresses) as reader:
+            _, client = await paying(old, target)
+            kept = (await reader.changes_page("start")).cursor
+            new = restored(target, tmp_path / "new", synchronous(target))
+            await pay(client, "t1")
+            lost = (await reader.changes_page(kept)).cursor
+        async with running(new), AsyncClient(new.config.client_addresses) as reader:
+            await reader.changes_page(kept)
+            with pytest.raises(NotCommitted, match="nobody has opened it yet"):
+                await reader.changes_page(lost, deadline_s=1)
+            await opened(new, "open_books")
+            with pytest.raises(CursorLost) as told:
+                await reader.changes_page(lost, rewinds=True)
+
+            assert told.value.rewind_to == kept
 
     run_scenario(scenario)
 
