@@ -9,6 +9,8 @@ from msgspec import Meta, Struct
 
 # If an endpoint's relay has not reported for this long, another relay may take over.
 LEASE_S: Final = 20.0
+# A relay sends for at most this long after a report, so that it has stopped well before another takes over.
+SENDING_S_MAX: Final = LEASE_S / 2
 WORD_LENGTH_MAX: Final = 100
 ERROR_LENGTH_MAX: Final = 300
 
@@ -55,6 +57,8 @@ class RelayReport(Struct, frozen=True):
     is_leaving: bool = False
     # The `target` hash that this endpoint had before it was reconfigured. The cluster deletes that old record.
     replaces: Word = ""
+    # For how long the previous report let the relay send, or 0 if that time was over when the reply came.
+    sending_s: Annotated[float, Meta(ge=0, le=SENDING_S_MAX)] = SENDING_S_MAX
 
 
 class RelayOrders(Struct, frozen=True):
@@ -72,6 +76,7 @@ class RelayRecord(Struct, frozen=True):
     """The last accepted report about an endpoint, as the cluster stores it.
 
     `owner` is the name under which the relay logged in. `is_held` is true while the relay `holder` serves the endpoint.
+    That relay expects to be allowed to send for `sending_s` seconds from `time` on.
     """
 
     owner: str
@@ -82,12 +87,13 @@ class RelayRecord(Struct, frozen=True):
     is_held: bool
     progress: RelayProgress
     orders: RelayOrders = RelayOrders()
+    sending_s: float = SENDING_S_MAX
 
 
 class ClusterLease(Struct, frozen=True):
     """The lease under which a primary takes payments. No other cluster can take over before it has run out.
 
-    `length_s` is its full length, and `left_s` the time that remains.
+    `length_s` is its full length, and `left_s` the time from the arrival of the relay's report to its end.
     """
 
     length_s: float
@@ -112,7 +118,8 @@ class EndpointInfo(Struct, frozen=True, kw_only=True):
     """The state of one endpoint of a relay. Its `id` is unique, unlike its `name`.
 
     `owner` names the relay's token, and `host` is where the relay last ran. `state` is "ok", "failing" (delivery is
-    retried), "stopped" (it needs an operator) or "absent" (no relay serves it).
+    retried), "blocked" (its relay may not send, because its reports are not stored in time), "stopped" (it needs an
+    operator) or "absent" (no relay serves it).
 
     `lag_events` counts the ledger's events of all kinds after `cursor`, and `lag_s` is the age of the oldest
     undelivered one. `silent_s` is the time since the last report. `error` and `error_time` describe the last failure,

@@ -30,7 +30,7 @@ from raftpay.ledger.change_feed import lineage_of, try_position
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.protocol import Operations, RelayRequest
-from raftpay.protocol.relays import LEASE_S, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
+from raftpay.protocol.relays import SENDING_S_MAX, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
 from raftpay.relay.endpoints import ANSWER_S_MAX
 
 _log: Final = logging.getLogger("raftpay.relay")
@@ -63,7 +63,7 @@ class _State(Struct, frozen=True):
 
 def sending_time_s(reply: RelayReply) -> float:
     """Return for how many seconds a relay may start requests, counted from the report that `reply` answers."""
-    own_s, lease = LEASE_S / 2 if reply.is_kept else math.inf, reply.cluster_lease
+    own_s, lease = SENDING_S_MAX if reply.is_kept else math.inf, reply.cluster_lease
     if lease is None:
         return own_s
     # Stop early enough that the last request is answered before the lease ends and a standby can take over.
@@ -94,6 +94,8 @@ class EndpointPosition:
             self.progress = RelayProgress(cursor if self.is_edited else state.cursor, state.lineage, state.replayed)
             self._time, self.replaces = state.time, state.target
         self.reply = RelayReply()
+        # For how long the last reply let this relay send, or 0 if it came too late for that.
+        self._sending_s = SENDING_S_MAX
         self._now_s = system_lease_clock().now_s
         self._reported, self._reported_at, self._held_until = RelayProgress(), -math.inf, -math.inf
 
@@ -132,7 +134,9 @@ class EndpointPosition:
         self._reported, self._reported_at = replace(self.progress), (began := self._now_s())
         progress = self._reported if self._reported.cursor else None
         known = self.reply.record.time if self.reply.record else 0
-        report = RelayReport(self.path.name, self._target, self._holder, progress, known, is_leaving, self.replaces)
+        report = RelayReport(
+            self.path.name, self._target, self._holder, progress, known, is_leaving, self.replaces, self._sending_s
+        )
         try:
             self.reply = await client._ask(Operations.report_relay, RelayRequest(report), deadline_s=_DEADLINE_S)
         except Rejected as error:
@@ -144,6 +148,7 @@ class EndpointPosition:
         self._held_until = -math.inf
         if progress and self.is_mine:
             self._held_until = began + sending_time_s(self.reply)
+            self._sending_s = min(sending_time_s(self.reply), SENDING_S_MAX) if self.is_held else 0.0
             self._time, self.is_edited = self.reply.record.time if self.reply.record else self._time, False
 
     def follow(self, record: RelayRecord) -> None:

@@ -103,8 +103,9 @@ class RelayTable:
     def _info(self, key: str, record: RelayRecord) -> EndpointInfo:
         progress, changes, now = record.progress, self._ledger.changes, self.now()
         lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
-        since = progress.waiting_since or (record.time if lag_events and not record.is_held else now)
-        running = "failing" if progress.event else "ok"
+        may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
+        since = progress.waiting_since or (record.time if lag_events and not may_send else now)
+        running = "failing" if progress.event else "ok" if may_send else "blocked"
         return EndpointInfo(
             id=_id(key),
             name=record.name,
@@ -133,6 +134,7 @@ class RelayOperations:
     def report(self, call: Call, request: RelayReport) -> None:
         # Unlike a payment, a report is accepted after a data loss, since the relay must announce the loss to receivers.
         self._group_commit.check_writable()
+        arrived_s = time.monotonic()
         owner = call.caller.recorded_name
         key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))
         found, former = self._table.get(key), self._table.get(former_key)
@@ -141,6 +143,9 @@ class RelayOperations:
             record = self._table.get(key)
             namesake = None if record else self._unstored.get(owner, {}).get(key) or self._find_namesake(call, request)
             lease = None if self._fence is None else self._fence.lease
+            if lease is not None and lease.left_s > 0:
+                # The relay counts from when it sent the report, and a slow backup may have held that for long.
+                lease = replace(lease, left_s=lease.left_s + time.monotonic() - arrived_s)
             return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
 
         may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
@@ -167,6 +172,7 @@ class RelayOperations:
                 not request.is_leaving,
                 request.progress,
                 orders,
+                request.sending_s,
             )
 
             def finish(result: int) -> None:

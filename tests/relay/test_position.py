@@ -1,6 +1,7 @@
 """Relays and nodes in one process: positions, leases and losses."""
 
 import asyncio
+import json
 import re
 import shutil
 import time
@@ -49,6 +50,63 @@ def test_relay_status_shows_the_last_report_though_a_follower_lags(run_cluster, 
             assert "may lack" not in capsys.readouterr().err
             assert await asyncio.to_thread(run, [*words, "--local"]) == 0
             assert f"from {follower.name}, which does not lead" in capsys.readouterr().err
+
+    run_scenario(scenario)
+
+
+def test_relay_status_shows_a_relay_that_may_not_send(run_cluster, tmp_path, monkeypatch, capsys):
+    wall_ns, steps_ns = time.time_ns, []
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: wall_ns() + sum(steps_ns))
+        position = EndpointPosition(tmp_path / "webhook.shop", target="ab", holder="host/1")
+    position.progress.cursor = "start"
+
+    async def scenario():
+        async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            leader = await cluster.leader()
+
+            async def status():
+                code = await asyncio.to_thread(
+                    run, ["relay", "status", "--json", "--address", leader.node_config.client]
+                )
+                return code, json.loads(capsys.readouterr().out)["endpoints"][0]["state"]
+
+            # The reply to this report comes a minute late, and the next report says so.
+            asyncio.get_running_loop().call_soon(steps_ns.append, 60 * 10**9)
+            await position.report(client)
+            assert not position.is_held
+            await position.report(client)
+            assert await status() == (1, "blocked")
+            await position.report(client)
+            assert await status() == (0, "ok")
+
+            # This relay's time runs out, and no further report arrives.
+            report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start"), sending_s=0.001)
+            await client._ask(Operations.report_relay, RelayRequest(report))
+            assert await status() == (1, "blocked")
+
+    run_scenario(scenario)
+
+
+def test_the_time_that_a_report_waits_in_the_leader_is_not_taken_from_the_relay(run_cluster, tmp_path):
+    (target := tmp_path / "target").mkdir()
+    report = RelayRequest(RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start")))
+
+    async def scenario():
+        settings = f"{STEADY}{backup_to(target)}lease_s = 30\n"
+        async with run_cluster(settings) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await client.create_accounts([Account("a", "EUR")])
+            leader = await cluster.leader()
+            logged = leader.raft.last_index
+            resume_applying = leader.raft.pause_applying()
+            reporting = asyncio.create_task(client._ask(Operations.report_relay, report))
+            await until(lambda: leader.raft.last_index > logged)
+            held_s = time.monotonic()
+            await until(lambda: time.monotonic() > held_s + 0.2)
+            resume_applying()
+            end_s = time.monotonic() + leader.fence.lease.left_s
+
+            assert held_s + (await reporting).cluster_lease.left_s > end_s - 0.05
 
     run_scenario(scenario)
 

@@ -111,7 +111,7 @@ def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool
 def status(settings: CliSettings) -> int:
     """Show each endpoint's lag and last error.
 
-    Exits with 1 if any endpoint is failing, is stopped, or has no running relay.
+    Exits with 1 if any endpoint is failing, blocked or stopped, or has no running relay.
     """
     with open_client(settings) as client:
         seen = client.status()
