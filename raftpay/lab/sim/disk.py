@@ -260,6 +260,8 @@ class SimDisk:
         self._on_delay, self._on_interruption = on_delay, on_interruption
         self._interruption: tuple[int, Exception] | None = None
         self._names: dict[str, _Inode] = {}
+        # The files that a fault has deleted. Each counts as damaged until it is back.
+        self._lost: set[str] = set()
         self._synced_names: dict[str, _Inode] = {}
         # The unsynced folder operations, in order. Each maps a name to its new file, or to None if it was removed.
         self._unsynced: list[dict[str, _Inode | None]] = []
@@ -384,12 +386,20 @@ class SimDisk:
         inode = self._names[name]
         inode.bad_sectors.update(_sectors(offset, min(offset + size, inode.size)))
 
+    def lose(self, name: str) -> None:
+        """Delete a file for good, as a repair of the file system might."""
+        self.strikes += 1
+        self._lost.add(name)
+        for names in (self._names, self._synced_names, *self._unsynced):
+            names.pop(name, None)
+
     # ---- inspecting the injected faults
 
     def damaged(self) -> set[str]:
         """Return the names of the files that are corrupt, or could be after a power failure."""
         known = [self._names.items(), self._synced_names.items(), *(change.items() for change in self._unsynced)]
-        return {name for items in known for name, inode in items if inode is not None and inode.is_damaged}
+        corrupt = {name for items in known for name, inode in items if inode is not None and inode.is_damaged}
+        return corrupt | (self._lost - self._names.keys())
 
     def is_damaged_within(self, name: str, start: int, stop: int) -> bool:
         """Return whether any byte of the file in [start, stop) is corrupt or unreadable now."""
@@ -399,9 +409,9 @@ class SimDisk:
         )
 
     def is_damaged(self, name: str) -> bool:
-        """Return whether the file is corrupt, or could be after a power failure. Return False for a missing file."""
+        """Return whether the file is corrupt, or could be after a power failure, or was deleted by `lose`."""
         inode = self._names.get(name)
-        return inode is not None and inode.is_damaged
+        return name in self._lost if inode is None else inode.is_damaged
 
     def undamaged_bytes(self, name: str) -> bytes | None:
         """Return the content that the file would have on a fault-free disk, or None if that is unknown."""

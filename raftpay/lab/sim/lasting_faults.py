@@ -198,8 +198,7 @@ class LastingFaultInjector:
         if is_table_file(name):
             member.disk.flip_bit(name, self._rng.randrange(member.disk.used_bytes(name)), self._rng.randrange(8))
         else:
-            member.disk.remove(name)
-            member.disk.fsync_folder(name.rpartition("/")[0])
+            member.disk.lose(name)
 
 
 def _permanent_files(member: SimNode) -> list[str]:

@@ -7,10 +7,13 @@ from msgspec import structs
 
 from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay.lab.sim.lasting_faults import LastingFaults, MinorityFault
+from raftpay.lab.sim.node import leader_of
 from raftpay.lab.sim.settings import SEALED_EARLY, SimSettings
 from raftpay.lab.sim.simulation import SimPlan, Simulation
 from raftpay.lab.sim.trace import ViolationError
+from raftpay.raft.configurations import voters
 from raftpay.raft.handover import Handover
+from raftpay.raft.membership import Membership
 from raftpay.replica.start_repair import StartRepair
 from tests.lab.sim.test_failover import run
 
@@ -101,6 +104,32 @@ def test_requests_that_wait_for_history_for_ever_delay_no_others() -> None:
 
     assert simulation.standby.missing_at_start
     assert simulation.progress.unanswered_old_payments
+
+
+def test_two_followers_with_empty_disks_do_not_leave_a_leader_that_commits_alone(monkeypatch) -> None:
+    def wipe_both_followers() -> None:
+        simulation = simulation_with(LastingFaults())
+        network = simulation.network
+
+        def wipe(place: int) -> None:
+            leader = leader_of(simulation.members)
+            follower = [member for member in simulation.members if member is not leader][place]
+            # It introduces itself within an election timeout, but is slow to be refilled.
+            network.slow_ways[leader.name, follower.name] = (0.4, 0.4)
+            follower.wipe()
+            follower.start()
+
+        simulation.schedule.at(3.0, wipe, 0)
+        simulation.schedule.at(3.6, wipe, 1)
+        simulation.schedule.at(8.0, network.slow_ways.clear)
+        run(simulation)
+        assert any(len(voters(members)) == 1 for _, members in simulation.invariants.changes)
+
+    wipe_both_followers()
+
+    monkeypatch.setattr(Membership, "needs_learners", False)
+    with pytest.raises(ViolationError, match="a majority of the members has each commit"):
+        wipe_both_followers()
 
 
 def test_a_node_that_the_majority_needs_must_start_with_a_damaged_file(monkeypatch: pytest.MonkeyPatch) -> None:
