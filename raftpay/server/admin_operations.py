@@ -48,7 +48,7 @@ from raftpay.server.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProx
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.ledger_actions import ActionRequest, check_action, operate_of
-from raftpay.server.limited_writes import LimitedWrites, token_mark
+from raftpay.server.ownership_marks import token_mark
 from raftpay.server.requests import check_single_request
 from raftpay.times import utc_text
 
@@ -66,11 +66,9 @@ class AdminOperations:
         group_commit: GroupCommit,
         epoch_changer: EpochChanger,
         refusals: RefusalSender,
-        *,
-        writes: LimitedWrites,
     ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
-        self._machine, self._writes = replica.machine, writes
+        self._machine = replica.machine
         self._group_commit, self._epoch_changer, self._refusals = group_commit, epoch_changer, refusals
         # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
         self._changes: set[asyncio.Task[None]] = set()
@@ -88,7 +86,7 @@ class AdminOperations:
         request = replace(
             check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
         )
-        self._writes.submit_action(call, request)
+        self._group_commit.submit(call, request, is_single=True)
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
@@ -106,7 +104,7 @@ class AdminOperations:
 
     def act(self, call: Call, request: ActionRequest) -> None:
         """Handle set_unit, close_period, set_day_offset, and those `operate` requests that need no audit event."""
-        self._writes.submit_action(call, check_action(request, call.caller.recorded_name))
+        self._group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 

@@ -125,6 +125,22 @@ class CallProxy:
         self._call.refuse(code, message, leader=leader)
 
 
+class ReleasingCall(CallProxy):
+    """Wraps a call that holds some resource, and calls `release` when the call is answered or refused."""
+
+    def __init__(self, call: Call, release: Callable[[], None]) -> None:
+        super().__init__(call)
+        self._release = release
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        self._release()
+        super().answer(reply, size_bytes_max=size_bytes_max)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self._release()
+        super().refuse(code, message, leader=leader)
+
+
 class RefusalSender:
     """Turns exceptions from other packages into error replies to the client.
 

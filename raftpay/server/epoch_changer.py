@@ -15,6 +15,7 @@ from raftpay.replica.replica import Replica
 from raftpay.server.calls import Call
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.requests import CheckedRequest
+from raftpay.server.write_queue import QueuedWrite
 
 
 class EpochChanger:
@@ -29,7 +30,8 @@ class EpochChanger:
 
         To only record a request in a closed ledger, pass the current epoch. The ledger's time then stands still.
         """
-        write = self._group_commit.deadlines.start(call, request, is_single=True)
+        write = QueuedWrite(call, request, is_single=True)
+        self._group_commit.deadlines.start(write)
         self._proposer.propose([write], self._completed(new_epoch))
 
     def change_automatically(self, events: Sequence[AuditEvent], new_epoch: Epoch) -> None:

@@ -1,7 +1,17 @@
 """Group commit: the requests that arrive while commands are in flight become the next command together.
 
-All connections share one queue (write_queue.py). This module decides which requests leave it and when, and refuses
-those that have waited too long. proposer.py then puts each batch into the log and distributes its results.
+A write first passes the stages of admission.py. It then waits in one queue that all connections share (write_queue.py),
+and this module decides when it leaves. In this order:
+
+1. Room: the queue refuses a write that does not fit, and one that has waited for `request_timeout_s`.
+2. Throttle: the expensive writes of some callers stay in the queue for now (`WriteThrottle`).
+3. The log must have room for another command. It must have none in flight if the history gate has to check again.
+4. Pause: while sealing is behind, only a few small writes go.
+5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
+6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
+
+proposer.py then puts the batch into the log and distributes its results. Throughout, the writes of a connection keep
+their order, and only a write that was proposed can end with an unknown outcome.
 """
 
 import asyncio
@@ -13,14 +23,22 @@ from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.errors import ClockError, LedgerClosedError, NotLeaderError
 from raftpay.ledger import AuditEvent
 from raftpay.replica.replica import Replica
-from raftpay.server.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, RefusalSender
+from raftpay.server.admission import LEADER_CHANGED, Admission
+from raftpay.server.calls import (
+    DISK_FULL,
+    OVERLOADED,
+    UNAVAILABLE,
+    UNKNOWN,
+    UNSUPPORTED,
+    WRITE_LACKS_HISTORY,
+    Call,
+    RefusalSender,
+)
 from raftpay.server.expiry_sweeper import ExpirySweeper
-from raftpay.server.history_gate import HistoryGate
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.proposer import CommandProposer
 from raftpay.server.protection import HostPort
-from raftpay.server.read_ahead import ReadAhead
 from raftpay.server.requests import CheckedRequest, with_caller
 from raftpay.server.write_queue import QueuedWrite, WriteQueue, WriteThrottle
 
@@ -43,6 +61,10 @@ TOO_EARLY: Final = (
     "written: upgrade all nodes (`raftpay status` shows their releases), finish a pinned upgrade with `raftpay upgrade "
     "finish`, then send it again"
 )
+TARGET_ENDED: Final = (
+    "a transfer that this request targets has just changed, and this node may lack its history. Nothing was written: "
+    "send it again, with the same ids"
+)
 NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by themselves once space is freed"
 
 
@@ -56,11 +78,10 @@ class WriteDeadlines:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 
-    def start(self, call: Call, request: CheckedRequest, *, is_single: bool) -> QueuedWrite:
-        deadline = self._loop.time() + self._timeout_s
+    def start(self, write: QueuedWrite) -> None:
+        write.deadline = self._loop.time() + self._timeout_s
         if self._timer is None:
-            self._timer = self._loop.call_at(deadline, self._refuse_overdue)
-        return QueuedWrite(call, request, deadline, is_single)
+            self._timer = self._loop.call_at(write.deadline, self._refuse_overdue)
 
     @property
     def has_overdue_command(self) -> bool:
@@ -127,9 +148,9 @@ class GroupCommit:
         self._is_lone_caller = False
         self._is_closed = False
         self._drained: asyncio.Future[None] | None = None
-        self._history_gate = HistoryGate(replica, config.limits, self._enqueue)
         self._priority = priority
-        self._read_ahead = ReadAhead(replica, config.limits, priority, self._queue.small_events_max, self._admit)
+        self._admission = Admission(config, replica, priority, self._queue.small_events_max, self._enqueue)
+        self._history_gate = self._admission.history_gate
         self._raft.on_role_change.append(self._on_role_change)
         replica.sealer.on_behind.append(self._pause)
 
@@ -159,26 +180,23 @@ class GroupCommit:
         if not self._queue.event_count:
             self._lifecycle.check_writable()
 
-    def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False) -> None:
-        """Queue a validated write. Its call is later refused, or answered with [timestamp, results].
+    def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False, prefix: str = "") -> None:
+        """Take a validated write. Its call is later refused, or answered with [timestamp, results].
 
-        With `is_single`, which is for an operator's action, the answer is [timestamp, result].
+        With `is_single`, which is for an operator's action, the answer is [timestamp, result]. With `prefix`, the write
+        is first checked for a caller that is limited to those accounts.
         """
-        self._priority.note_write(call, is_small=request.weight <= self._queue.small_events_max)
-        self._read_ahead.submit(call, request, is_single=is_single)
-
-    def _admit(self, call: Call, request: CheckedRequest, is_single: bool) -> None:
-        if self._history_gate.is_needed:
-            self._history_gate.submit(call, request, is_single=is_single)
-        else:
-            self._enqueue(call, request, is_single)
-
-    def _enqueue(self, call: Call, request: CheckedRequest, is_single: bool) -> None:
         if self._is_closed:
             call.refuse(UNAVAILABLE, STOPPING)
             return
-        limits, request = self._limits, with_caller(request, call.caller.recorded_name)
-        if not self._queue.has_room(call, request):
+        self._priority.note_write(call, is_small=request.weight <= self._queue.small_events_max)
+        self._admission.submit(QueuedWrite(call, request, is_single=is_single, prefix=prefix))
+
+    def _enqueue(self, write: QueuedWrite) -> None:
+        assert not self._is_closed, "`close` refuses the writes that have not reached the queue"
+        call, limits = write.call, self._limits
+        write.request = with_caller(write.request, call.caller.recorded_name)
+        if not self._queue.has_room(call, write.request):
             call.refuse(
                 OVERLOADED,
                 f"{len(self._queue)} requests of {self._queue.size_bytes} bytes wait already (limits "
@@ -186,7 +204,8 @@ class GroupCommit:
                 "try again later",
             )
             return
-        self._queue.add(self.deadlines.start(call, request, is_single=is_single))
+        self.deadlines.start(write)
+        self._queue.add(write)
         if self._is_flush_due:
             return
         if self._is_lone_caller and not self.proposer.in_flight and not call.connection.sent_several:
@@ -231,6 +250,8 @@ class GroupCommit:
         if queue.held and self._throttle_timer is None:
             self._throttle_timer = self._loop.call_later(_THROTTLE_INTERVAL_S, self._on_throttle_timer)
         while queue.has_due and self.proposer.has_room():
+            if self.proposer.in_flight and self._history_gate.needs_second_check(queue):
+                return
             if self._pause_timer is not None:
                 if self._pause_events:
                     taken = self._propose_next(queue.take_small, self._pause_events)
@@ -246,21 +267,33 @@ class GroupCommit:
     def _propose_next(self, take: Callable[[int, int], list[QueuedWrite]], events_max: int) -> list[QueuedWrite]:
         """Propose the requests that `take` removes from the queue, and return those that were not refused."""
         self._lifecycle.check_writable()
-        batch, version, full_disk_reason = [], self.proposer.version, self.proposer.full_disk_reason()
+        version = self.proposer.version
+        full_disk_reason = self.proposer.full_disk_reason()
+        batch = []
         for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
-            if write.request.version > version:
-                write.call.refuse(UNSUPPORTED, TOO_EARLY.format(write.request.feature, write.request.version, version))
-            elif full_disk_reason and not write.request.is_urgent:
-                write.call.refuse(DISK_FULL, NO_ROOM.format(full_disk_reason))
-            elif write.request.heavy_kib and (why := self.pacing.complaint(write.request.heavy_kib)):
-                write.call.refuse(OVERLOADED, why)
-            elif write.request.after is None or write.may_follow:
+            assert write.call.is_open, "a write that has its answer must not reach the log"
+            if not self._try_refuse(write, version, full_disk_reason):
                 batch.append(write)
-            else:
-                write.call.refuse(UNAVAILABLE, OUT_OF_TURN)
         if batch:
             self.proposer.propose(batch, version=version)
         return batch
+
+    def _try_refuse(self, write: QueuedWrite, version: int, full_disk_reason: str) -> bool:
+        """Refuse a write that has left the queue if it must not be logged now. Return whether it was refused."""
+        call, request = write.call, write.request
+        if request.version > version:
+            call.refuse(UNSUPPORTED, TOO_EARLY.format(request.feature, request.version, version))
+        elif full_disk_reason and not request.is_urgent:
+            call.refuse(DISK_FULL, NO_ROOM.format(full_disk_reason))
+        elif request.heavy_kib and (why := self.pacing.complaint(request.heavy_kib)):
+            call.refuse(OVERLOADED, why)
+        elif request.after is not None and not write.may_follow:
+            call.refuse(UNAVAILABLE, OUT_OF_TURN)
+        elif write.targets_at_hand and not self._history_gate.passes_second_check(write):
+            call.refuse(WRITE_LACKS_HISTORY, TARGET_ENDED)
+        else:
+            return False
+        return True
 
     def _on_finished(self, batch: list[QueuedWrite], is_applied: bool) -> None:
         if is_applied and batch:
@@ -274,13 +307,8 @@ class GroupCommit:
 
     def _on_role_change(self, _role: str) -> None:
         self.sweeper.cancel()
-        self._refuse_held("the leader has changed; nothing was written, try again")
+        self._admission.refuse_all(LEADER_CHANGED)
         self._flush()
-
-    def _refuse_held(self, message: str) -> None:
-        """Refuse the writes that have not reached the queue yet."""
-        self._read_ahead.refuse_all(UNAVAILABLE, message)
-        self._history_gate.refuse_all(UNAVAILABLE, message)
 
     def _on_throttle_timer(self) -> None:
         self._throttle_timer = None
@@ -301,7 +329,7 @@ class GroupCommit:
     def close(self) -> None:
         """Refuse new requests from now on. Requests that were already accepted are still processed."""
         self._is_closed = True
-        self._refuse_held(STOPPING)
+        self._admission.refuse_all(STOPPING)
         self.sweeper.close()
 
     async def drain(self, timeout_s: float) -> bool:
@@ -319,7 +347,7 @@ class GroupCommit:
         """Cancel all timers, and refuse every call that has no answer yet."""
         self.sweeper.cancel()
         self.deadlines.cancel()
-        self._refuse_held(STOPPING)
+        self._admission.refuse_all(STOPPING)
         for timer in (self._pause_timer, self._throttle_timer):
             if timer is not None:
                 timer.cancel()

@@ -1,4 +1,4 @@
-"""Enforces `[limits] accounts_max` and `open_holds_max`, on the leader and before a request reaches the log.
+"""The stage (admission.py) that enforces `[limits] accounts_max` and `open_holds_max`, on the leader.
 
 1. The ledger knows nothing of quotas. So nodes with different files cannot diverge, and nothing stops a standby, a
    restore or the replay of `raftpay reconcile`. A refused request is not logged, so its ids stay unused.
@@ -9,22 +9,20 @@
    commands in flight.
 """
 
-from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from raftpay.config import LimitsConfig
-from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Transfer, TransferFlag
+from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.ledger.query.history import ROWS_PER_SLICE
 from raftpay.ledger.slices import Slices
-from raftpay.replica.replica import Replica
-from raftpay.server.calls import OVERLOADED, QUOTA, UNAVAILABLE, Call, CallerConnection, CallProxy
-from raftpay.server.group_commit import GroupCommit
-from raftpay.server.reads import LinearizableReads
+from raftpay.server.calls import OVERLOADED, QUOTA, ReleasingCall
 from raftpay.server.requests import CheckedRequest
+from raftpay.server.write_queue import QueuedWrite
 
 _PENDING: Final = int(TransferFlag.PENDING)
 _CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
@@ -40,92 +38,64 @@ class _Quota:
     # The room that unanswered requests may still take.
     reserved: int = 0
 
+    def reserve(self, write: QueuedWrite, count: int) -> None:
+        """Reserve room until the write's call is answered or refused."""
+        self.reserved += count
+        write.call = ReleasingCall(write.call, partial(self._release, count))
 
-class _ReservingCall(CallProxy):
-    """Wraps a call, and reserves room in a quota until the call is answered or refused."""
-
-    def __init__(self, call: Call, quota: _Quota, count: int) -> None:
-        super().__init__(call)
-        self._quota, self._count = quota, count
-        quota.reserved += count
-
-    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
-        self._quota.reserved -= self._count
-        super().answer(reply, size_bytes_max=size_bytes_max)
-
-    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        self._quota.reserved -= self._count
-        super().refuse(code, message, leader=leader)
+    def _release(self, count: int) -> None:
+        self.reserved -= count
+        assert self.reserved >= 0, "room is released once"
 
 
 class Quotas:
-    """Passes batches of accounts, transfers and transactions to group commit, unless they would exceed a quota."""
+    """Refuses the batches of accounts, transfers and transactions that would exceed a quota."""
 
-    def __init__(
-        self, limits: LimitsConfig, replica: Replica, group_commit: GroupCommit, reads: LinearizableReads
-    ) -> None:
-        self._raft, self._ledger, self._group_commit, self._reads = replica.raft, replica.ledger, group_commit, reads
+    def __init__(self, limits: LimitsConfig, ledger: Ledger) -> None:
+        self._ledger = ledger
         self._accounts = _Quota("accounts", "accounts_max", limits.accounts_max)
         self._holds = _Quota("open holds", "open_holds_max", limits.open_holds_max)
-        # For each connection, how many of its writes wait among its queries. Its later writes must not overtake them.
-        self._waiting: Counter[CallerConnection] = Counter()
 
-    def submit(self, call: Call, request: CheckedRequest) -> None:
-        """Queue the write or refuse it. Near a quota, its ids are first looked up, which may read the disk."""
-        quota = self._quota_of(request)
-        is_near = quota is not None and self._used(quota) + quota.reserved + request.event_count > quota.limit
-        if is_near or call.connection in self._waiting:
-            self._queue(call, request, quota, is_single=False)
-        elif quota is None:
-            self._group_commit.submit(call, request)
-        else:
-            self._group_commit.submit(_ReservingCall(call, quota, request.event_count), request)
+    def try_pass(self, write: QueuedWrite) -> bool:
+        """Let the write pass if there is room even if each of its events is new."""
+        quota = self._quota_of(write.request)
+        if quota is None:
+            return True
+        if self._used(quota) + quota.reserved + write.request.event_count > quota.limit:
+            return False
+        quota.reserve(write, write.request.event_count)
+        return True
 
-    def submit_action(self, call: Call, request: CheckedRequest) -> None:
-        """Queue a write with a single result, such as a freeze. It needs no room, but keeps its connection's order."""
-        if call.connection in self._waiting:
-            self._queue(call, request, None, is_single=True)
-        else:
-            self._group_commit.submit(call, request, is_single=True)
-
-    def _queue(self, call: Call, request: CheckedRequest, quota: _Quota | None, *, is_single: bool) -> None:
-        self._reads.submit_local(call, self._submit_in_turn(call, request, quota, self._raft.term, is_single=is_single))
-        if call.is_open:
-            self._waiting[call.connection] += 1
-
-    def _quota_of(self, request: CheckedRequest) -> _Quota | None:
-        if self._holds.limit and request.has_holds and not request.is_repeat:
-            return self._holds
-        return self._accounts if self._accounts.limit and not request.is_transfers else None
-
-    def _used(self, quota: _Quota) -> int:
-        return self._ledger.account_count if quota is self._accounts else self._ledger.pending_count
-
-    def _submit_in_turn(
-        self, call: Call, request: CheckedRequest, quota: _Quota | None, term: int, *, is_single: bool
-    ) -> Slices[None]:
+    def check(self, write: QueuedWrite) -> Slices[None]:
+        """Count what is new in a write near a quota, which may read the disk."""
+        quota = self._quota_of(write.request)
+        assert quota is not None
         # The first attempt of a retry may commit while its ids are looked up. They would then be counted twice, so a
         # refusal is final only if there was no room before the lookups either.
-        used_before = 0 if quota is None else self._used(quota)
-        try:
-            added = 0 if quota is None else (yield from self._count_new(request))
-        finally:
-            self._waiting -= Counter([call.connection])
-        if not self._raft.is_ready or self._raft.term != term:
-            call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
-        elif quota is None or not added:
-            self._group_commit.submit(call, request, is_single=is_single)
-        elif min(used := self._used(quota), used_before) + added > quota.limit:
-            call.refuse(
+        used_before = self._used(quota)
+        added = yield from self._count_new(write.request)
+        used = self._used(quota)
+        if not added:
+            return
+        if min(used, used_before) + added > quota.limit:
+            write.call.refuse(
                 QUOTA,
                 f"the ledger has {used} {quota.noun}, and this request would add {added}, but at most {quota.limit} "
                 f"are allowed ([limits] {quota.setting}). Nothing was written, and no id was spent. Send it again once "
                 "there is room, or an operator has raised that limit",
             )
         elif used + quota.reserved + added > quota.limit:
-            call.refuse(OVERLOADED, f"other requests may take the last room of {quota.setting}; try again later")
+            write.call.refuse(OVERLOADED, f"other requests may take the last room of {quota.setting}; try again later")
         else:
-            self._group_commit.submit(_ReservingCall(call, quota, added), request)
+            quota.reserve(write, added)
+
+    def _quota_of(self, request: CheckedRequest) -> _Quota | None:
+        if self._holds.limit and request.has_holds and not request.is_repeat:
+            return self._holds
+        return self._accounts if self._accounts.limit and request.is_accounts else None
+
+    def _used(self, quota: _Quota) -> int:
+        return self._ledger.account_count if quota is self._accounts else self._ledger.pending_count
 
     def _count_new(self, request: CheckedRequest) -> Slices[int]:
         """Return the most accounts or open holds that the request can add to the ledger."""

@@ -53,6 +53,7 @@ class QueryScheduler:
     """Runs queries a little at a time, taking turns among callers. `name` is this node's name, for error messages.
 
     `counts` and `sizes` total each caller's unanswered queries. `update_counts` can add queries that wait elsewhere.
+    admission.py has a scheduler of its own, whose queries are the checks of writes.
     """
 
     def __init__(self, name: str, run_job: RunJob, priority: PaymentPriority) -> None:
@@ -75,6 +76,9 @@ class QueryScheduler:
     @property
     def count(self) -> int:
         return self.counts.total
+
+    def has_work_of(self, connection: CallerConnection) -> bool:
+        return connection in self._queues
 
     def update_counts(self, call: Call, step: int) -> None:
         """Add the call to its caller's totals of unanswered queries (`step` 1), or remove it (`step` -1)."""

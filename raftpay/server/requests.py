@@ -246,6 +246,10 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
         return max(rows, self.heavy_kib) if self.heavy_kib else rows
 
     @property
+    def is_accounts(self) -> bool:
+        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x01"
+
+    @property
     def is_transfers(self) -> bool:
         """Return whether the request creates transfers or transactions, which share the same result codes."""
         return bytes(memoryview(self.encoded)[:2]) in (b"\x92\x02", b"\x92\x06")

@@ -57,13 +57,14 @@ from raftpay.server.ledger_queries import NAMED_ACCOUNT as _NAMED
 from raftpay.server.ledger_queries import NO_ACCOUNT as _NONE
 from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.lifecycle import Lifecycle
-from raftpay.server.limited_writes import LimitedWrites, screened
+from raftpay.server.limited_writes import LimitedWrites
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.protection import HostPort, Protection
 from raftpay.server.query_replies import strip_lineage, with_lineage
 from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
 from raftpay.server.recovery_operations import EpochOperations, LossOperations
 from raftpay.server.relay_positions import RelayOperations
+from raftpay.server.scope_check import screened
 from raftpay.server.status_reporter import StatusReporter
 from raftpay.server.synchronous_backup import SynchronousBackupOperations
 from raftpay.server.tokens import TokenTracker, granted_access
@@ -127,9 +128,7 @@ class Service:
         self.synchronous_backup = SynchronousBackupOperations(
             config, replica, mode, self.group_commit, self.reads, protection=protection
         )
-        self.admin = AdminOperations(
-            config, replica, self.group_commit, self.epoch_changer, self._refusals, writes=self.writes
-        )
+        self.admin = AdminOperations(config, replica, self.group_commit, self.epoch_changer, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         """Start a request. Its call is answered or refused, now or later.
@@ -216,7 +215,7 @@ class Service:
             return
         if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
             return
-        self.writes.submit_action(call, check_action(request, call.caller.recorded_name))
+        self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 

@@ -16,34 +16,46 @@ WriteThrottle slows down writes that cost much more than their size suggests:
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from math import inf
 from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftpay.config import KIB, MIB
 from raftpay.ledger import Ledger
 from raftpay.ledger.types import METADATA_BYTES_MAX
 from raftpay.server.calls import Call, CallerConnection
-from raftpay.server.requests import CheckedRequest
+from raftpay.server.requests import CheckedRequest, build_command, with_caller
 from raftpay.wire.fair_share import FairShare
 
 _turn_of: Final = attrgetter("turn")
 
 
 class QueuedWrite(Struct, eq=False):
-    """A validated write request in the queue, and the call that waits for its result."""
+    """A validated write request on its way to the log, and the call that waits for its result."""
 
     call: Call
     request: CheckedRequest
-    # The request times out at this time of the event loop's clock.
-    deadline: float
+    # The request times out at this time of the event loop's clock. It is set when the request joins the queue.
+    deadline: float = inf
     # True if the reply has a single result code rather than one for each event.
-    is_single: bool
+    is_single: bool = False
     # The request's place in the fair order (its virtual finish time, in bytes). Lower values leave the queue first.
     turn: int = 0
     # The previous write of the same connection. The requests of a connection keep their order.
     before: Call | None = None
+    # If this is set, the write must be checked for a caller that is limited to the accounts of this prefix.
+    prefix: str = ""
+    # When the write began to wait for a stage (admission.py), if it had to.
+    arrived_s: float = 0.0
+    # The targets that needed no history when the write passed the history gate.
+    targets_at_hand: Sequence[str] = ()
+
+    def command_alone(self) -> bytes:
+        """Return a command with only this request and an arbitrary time, to find out which rows it needs."""
+        return build_command(1, [replace(with_caller(self.request, self.call.caller.recorded_name), encoded_at=None)])
 
     @property
     def may_follow(self) -> bool:
@@ -104,7 +116,9 @@ class WriteQueue:
 
     def add(self, write: QueuedWrite) -> None:
         request, connection = write.request, write.call.connection
-        write.before, connection.last_write = connection.last_write, write.call
+        assert request.weight > 0, "`event_count` must show whether the queue is empty"
+        write.before = connection.last_write
+        connection.last_write = write.call
         usage = self._usage.get(connection)
         if usage is None:
             usage = self._usage[connection] = _ConnectionUsage(write.call.caller.name)
@@ -196,6 +210,7 @@ class WriteQueue:
         usage.size_bytes -= request.size_bytes
         self.size_bytes -= request.size_bytes
         self.event_count -= request.weight
+        assert usage.count >= 0, "a write leaves the queue once"
         if not usage.count:
             del self._usage[connection]
             self._connection_counts[usage.name] -= 1

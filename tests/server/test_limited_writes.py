@@ -131,7 +131,7 @@ def test_a_write_that_needs_no_lookup_does_not_overtake_one_that_does(tmp_path: 
             account = Account("shop:new", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 
             with shop.held_back():
-                # The target of the void does not exist yet, so the leader looks for it among the queries.
+                # The target of the void does not exist yet, so the leader has to look for it.
                 numbers = [
                     shop.send_transfers(hold("first"), settle("first")),
                     shop.send("create_accounts", msgspec.msgpack.encode([account])),
@@ -142,7 +142,7 @@ def test_a_write_that_needs_no_lookup_does_not_overtake_one_that_does(tmp_path: 
 
             assert replies == sorted(replies)
             assert [numbers for _, numbers in replies] == [bytes(2), bytes(1), bytes(1)]
-            assert not leader.service.writes._waiting
+            assert not leader.service.group_commit._admission._waiting
 
     run_scenario(scenario)
 
@@ -224,7 +224,9 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
                 # The last member reports version 4 while the request waits for its place in the log.
                 submit = GroupCommit.submit
                 monkeypatch.setattr(CommandProposer, "version", 3)
-                monkeypatch.setattr(GroupCommit, "submit", lambda *args: (monkeypatch.undo(), submit(*args)))
+                monkeypatch.setattr(
+                    GroupCommit, "submit", lambda *args, **more: (monkeypatch.undo(), submit(*args, **more))
+                )
                 with pytest.raises(Rejected, match="until every member of the cluster has command version 4"):
                     await new.create_transaction(Transaction("unchecked", [settle("reserve")]))
 

@@ -83,12 +83,14 @@ class Refill:
 
 
 @asynccontextmanager
-async def refilling(run_cluster, *, is_hidden=True):
+async def refilling(run_cluster, *, is_hidden=True, first=()):
     async with run_cluster(STEADY, start=False) as cluster:
         await cluster.start(sizes=SIZES)
         leader, (other, wiped) = await cluster.leader(), await cluster.followers()
         client = await cluster.client(leader)
         await client.create_accounts("alice", "bob")
+        if first:
+            assert not any(await results_of(client, *first))
         await pay(client, 0, PAID)
         await until(sealed(cluster, 6))
         await until(lambda: not any(node.replica.ledger.segments() for node in cluster.nodes.values()))
@@ -175,6 +177,33 @@ def test_a_leader_without_history_refuses_only_the_writes_that_need_it(run_clust
             while (response := await one.response(one.send_transfers(OLD, REFUND))).error is not None:
                 assert response.error.code == "overloaded"
             assert list(msgspec.msgpack.decode(response.result)[1]) == [EXISTS, 0], "no id was spent"
+
+    run_scenario(scenario)
+
+
+def test_the_second_capture_of_an_old_hold_is_not_logged_behind_the_first(run_cluster):
+    """Each needs no history while the hold is open, but the second does once the first has ended it."""
+    hold = Transfer("h", "alice", "bob", 5, flags=int(TransferFlag.PENDING))
+    raised = Transfer("r", "", "", 9, flags=int(TransferFlag.ADJUST), target_id="h")
+
+    def capture(number):
+        return Transfer(f"capture-{number}", "", "", None, flags=int(TransferFlag.POST_PENDING), target_id="h")
+
+    async def scenario():
+        async with refilling(run_cluster, first=(hold, raised)) as refill:
+            await refill.let_wiped_lead()
+            one, other = [await refill.cluster.client(refill.wiped) for _ in range(2)]
+            commit, resume = refill.wiped.service.group_commit, refill.wiped.raft.pause_applying()
+            first = one.send_transfers(capture(1))
+            await until(lambda: any(commit.proposer.unanswered_writes()))
+            second = other.send_transfers(capture(2))
+            await until(lambda: len(commit._queue) + len([*commit.proposer.unanswered_writes()]) == 2)
+
+            resume()
+
+            assert (await one.result(first))[1] == b"\0"
+            assert (await other.refusal_of(second))[0] == "overloaded"
+            assert await results_of(other, new(1)) == [0]
 
     run_scenario(scenario)
 

@@ -141,7 +141,7 @@ def test_a_retry_whose_first_attempt_commits_while_it_is_counted_is_not_told_tha
             leader = await cluster.leader()
             first, again, holds = await cluster.client(leader), await cluster.client(leader), (hold("1"), hold("2"))
             await first.create_accounts("a", "b")
-            quotas, counted = leader.service.writes._quotas, []
+            quotas, counted = leader.service.group_commit._admission.stages[1], []
             count_new = quotas._count_new
 
             def count_slowly(request):

@@ -33,8 +33,8 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.protocol import Operations
 from raftpay.server import account_scope
 from raftpay.server.account_scope import RESERVED_WORDS, scope_violation
-from raftpay.server.limited_writes import screened, write_violation
 from raftpay.server.requests import BATCH_CHECKS
+from raftpay.server.scope_check import screened, write_violation
 from raftpay.server.service import HANDLERS
 from raftpay.server.write_replies import visible_part
 from tests.ledger.sealed_in_memory import SealedInMemory

@@ -11,7 +11,7 @@ request (server/account_scope.py).
    lacks the right to capture.
 4. A limited caller may reverse a payment that it received.
 5. A hold from before version 4 has no recorded caller. So its payee cannot end it by rule 3, and the leader checks rule
-   2 for it (server/limited_writes.py).
+   2 for it (server/ownership_marks.py).
 6. Whoever may post a hold may also lower or shorten it. To raise or extend it, a limited caller must also own the debit
    account.
 """
