@@ -21,7 +21,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from raftpay.errors import CorruptionError, HistoryMissingError
-from raftpay.history.account_history import AccountHistory, AccountPager, compiled_pager
+from raftpay.history.account_history import AccountHistory, AccountPager, TimeFloors, compiled_pager
 from raftpay.history.archive import Archive
 from raftpay.history.columns import BALANCES, TRANSFERS
 from raftpay.history.index.keys import KeyKind, PackedKeys, key_of
@@ -202,6 +202,7 @@ class SealedFiles:
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._targets = TargetSums(archive, self._read)
+        self._floors = TimeFloors(archive.sealed)
         pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._movements)
         self._accounts = AccountHistory(archive, self._read, pager)
         # A search with a limit of 0 only prefetches rows for the next search. Its key and those rows are kept here.
@@ -325,18 +326,36 @@ class SealedFiles:
 
     # ---- Queries by row number
 
+    def first_from(self, time: int) -> Slices[int | None]:
+        sealed = self._archive.sealed
+        # Read this before the search, so that it stays consistent if another thread adds a segment meanwhile.
+        count = len(sealed)
+        if (number := sealed.first_until(max(time, 1))) >= count:
+            return None
+        if time <= sealed.time_mins[number]:
+            return sealed.firsts[number]
+        return sealed.firsts[number] + (yield from self._read(partial(self._places_around, number, time)))[0]
+
     def end_before(self, time: int) -> Slices[int]:
         sealed = self._archive.sealed
-        # Read these before the search, so that it stays consistent if another thread adds a segment meanwhile.
-        count, end = len(sealed), sealed.end
-        if (number := sealed.first_until(time)) >= count:
-            return end
+        if (number := self._floors.end_until(time - 1) - 1) < 0:
+            return sealed.firsts[0] if sealed else sealed.end
+        if sealed.time_ends[number] < time:
+            return sealed.ends[number]
+        return sealed.firsts[number] + (yield from self._read(partial(self._places_around, number, time)))[1]
 
-        def count_before() -> int:
-            lookup = self._archive.lookup(number)
-            return bisect_left(range(len(lookup)), time, key=partial(lookup.number, "timestamp"))
+    def _places_around(self, number: int, time: int) -> tuple[int, int]:
+        """Return the place of a segment's first row at or after `time`, and that after its last row before `time`.
 
-        return sealed.firsts[number] + (yield from self._read(count_before))
+        They are the same unless imported transfers have put the segment's timestamps out of order.
+        """
+        lookup = self._archive.lookup(number)
+        if lookup.header.is_ascending:
+            place = bisect_left(range(len(lookup)), time, key=partial(lookup.number, "timestamp"))
+            return place, place
+        is_before = lookup.columns(range(len(lookup)), ("timestamp",))["timestamp"] < time
+        later, earlier = np.flatnonzero(~is_before), np.flatnonzero(is_before)
+        return int(later[0]) if len(later) else len(lookup), int(earlier[-1]) + 1 if len(earlier) else 0
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
         return self._targets.of(rows, end=end)

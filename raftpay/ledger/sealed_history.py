@@ -209,10 +209,13 @@ class SealedHistory(Protocol):
         Rows that nothing targets are omitted. A repeated call for a row with many reversals must read only new ones.
         """
 
+    def first_from(self, time: int) -> Slices[int | None]:
+        """Return the number of the first stored row at or after `time`. If none is, return None without a yield."""
+
     def end_before(self, time: int) -> Slices[int]:
         """Return the row number that follows the last stored row with a timestamp before `time`.
 
-        If there is no such row, return the first row's number. The ledger calls this only if timestamps ascend.
+        If there is no such row, return the first row's number.
         """
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:

@@ -165,6 +165,39 @@ def test_the_capture_of_an_old_adjusted_hold_needs_no_history_whatever_shares_it
     assert (results, history.fetched) == ([[0], [0]], 0)
 
 
+@pytest.mark.parametrize("dropped", [0, 2, 4, 100])
+def test_an_import_before_an_expiry_widens_only_the_searches_around_its_own_time(dropped):
+    """Only command version 1 allowed such an import."""
+    history = Forgetful()
+    ledger = Ledger(history, sizes=WindowSizes(4, 8))
+
+    def pay(*transfers, later_ns=10):
+        answers = ledger.apply(Command(ledger.time + later_ns, [CreateTransfers([*transfers])]), version=1)
+        assert not any(answers[0].results)
+
+    ledger.apply(Command(1000, [CreateAccounts([Account("ann", "EUR"), Account("bob", "EUR")])]), version=1)
+    for number in range(20):
+        pay(Transfer(f"early-{number}", "ann", "bob", 1))
+    pay(Transfer("hold", "ann", "bob", 1, flags=TransferFlag.PENDING, timeout_s=1))
+    held_at = ledger.time
+    pay(later_ns=2 * 10**9)
+    for number in range(1, 13):
+        pay(Transfer(f"import-{number}", "ann", "bob", 1, flags=TransferFlag.IMPORTED, timestamp=held_at + 5 * number))
+    for number in range(30):
+        pay(Transfer(f"late-{number}", "ann", "bob", 1))
+    assert ledger.tables.transfers.is_out_of_order
+    times = [time for block in ledger.tables.transfers.blocks for time in block.timestamps]
+    for segment in ledger.segments()[:dropped]:
+        history.seal(segment.rows())
+        ledger.drop_before(segment.number + 1)
+    history.forget()
+
+    for time in (one + step for one in times for step in (-1, 0, 1)):
+        first = next((row for row, found in enumerate(times) if found >= time), len(times))
+        end = max((row + 1 for row, found in enumerate(times) if found <= time), default=0)
+        assert run_slices(ledger._history.rows_between(time, time)) == (first, end)
+
+
 def test_a_missing_segment_is_neither_empty_nor_corrupt():
     archive = partial_of(complete())
     archive.read_missing = None

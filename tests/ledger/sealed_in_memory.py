@@ -105,9 +105,15 @@ class SealedInMemory:
                 found[one.link] = found.get(one.link, TargetTotals()).plus(one.flags, one.amount)
         return found
 
+    def first_from(self, time: int) -> Slices[int | None]:
+        first = next((one.row for one in self.movements if one.timestamp >= time), None)
+        if first is not None:
+            yield
+        return first
+
     def end_before(self, time: int) -> Slices[int]:
         yield
-        return self.first + sum(ledger_row.timestamp < time for ledger_row in self.movements)
+        return max((one.row + 1 for one in self.movements if one.timestamp < time), default=self.first)
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
         yield

@@ -17,6 +17,7 @@ from msgspec import structs
 from raftpay.errors import StorageError
 from raftpay.ledger.audit import audit_id
 from raftpay.ledger.query.recent_history import RecentHistory, search
+from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
 from raftpay.ledger.rules.transactions import ids_named_by as ids_named_by_transaction
@@ -46,52 +47,6 @@ from raftpay.ledger.types import (
     Transfer,
 )
 
-_ROWS_PER_SLICE: Final = 256
-
-
-class RefundReader:
-    """Computes how much of a transfer's refunds was itself reversed, for transfers that have left memory.
-
-    The result describes the ledger as it was when this reader was created. The work grows with the number of the
-    transfer's reversals, so callers cache the result. tables/reversed_amounts.py covers the transfers in memory.
-    """
-
-    def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
-        self._sealed, self._currencies = sealed, tables.accounts.currencies
-        self._blocks, self._end = tables.transfers.blocks[:], len(tables.transfers)
-
-    def reversed_refunds(self, row: int) -> Slices[int]:
-        """Return how much of the refunds of the transfer in `row` has been reversed in turn."""
-        level, total, sign = (yield from self._reversals_of([row])), 0, 1
-        for _ in range(LEVELS_MAX - 1):
-            targets, level = list(level), {}
-            for first in range(0, len(targets), _ROWS_PER_SLICE):
-                yield
-                level |= yield from self._reversals_of(targets[first : first + _ROWS_PER_SLICE])
-            total, sign = total + sign * sum(level.values()), -sign
-        return total
-
-    def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
-        """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
-        found, sealed_end = dict[int, int](), self._blocks[0].first
-        old = [row for row in targets if row < sealed_end]
-        for target in (yield from self._sealed.targeting(old, end=sealed_end)) if old else ():
-            first = target + 1
-            while first < sealed_end:
-                query = RowQuery(first, sealed_end, _ROWS_PER_SLICE, target=target)
-                page = yield from self._sealed.rows(query, self._currencies)
-                found.update((one.row, one.amount) for one in page)
-                first = page[-1].row + 1 if len(page) == _ROWS_PER_SLICE else sealed_end
-                yield
-        for block in self._blocks:
-            if len(block.ids) - block.reversals_known > 4 * _ROWS_PER_SLICE:
-                yield
-            if by_target := block.reversals():
-                offsets = (offset for target in targets for offset in by_target.get(target, ()))
-                found.update((block.first + at, block.amounts[at]) for at in offsets if block.first + at < self._end)
-        return found
-
-
 # A query reads at most this many rows at once. That bounds its memory, as each row may have 8 KiB of metadata.
 ROWS_PER_SLICE: Final = 256
 
@@ -115,6 +70,10 @@ class EmptySealedHistory:
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
         yield from ()
         return {}
+
+    def first_from(self, time: int) -> Slices[int | None]:
+        yield from ()
+        return None
 
     def end_before(self, time: int) -> Slices[int]:
         yield from ()
@@ -505,10 +464,20 @@ class RowHistory:
         return (yield from self._sealed.targeting(rows, end=end))
 
     def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
-        """Return the range [first, end) of row numbers that may have timestamps between the two times."""
+        """Return the range [first, end) of row numbers that may have timestamps between the two times.
+
+        `first` is the first row at or after `time_from`, and `end` follows the last row at or before `time_to`.
+        """
         if self._tables.transfers.is_out_of_order:
-            return self._tables.transfers.first_number, len(self._tables.transfers)
+            return (yield from self._first_from(time_from)), (yield from self._end_before(time_to + 1))
         return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
+
+    def _first_from(self, time: int) -> Slices[int]:
+        transfers = self._tables.transfers
+        if time <= 0:
+            return transfers.first_number
+        first = None if transfers.base == transfers.first_number else (yield from self._sealed.first_from(time))
+        return self._recent.first_from(time) if first is None else first
 
     def _end_before(self, time: int) -> Slices[int]:
         base, first = self._tables.transfers.base, self._tables.transfers.first_number

@@ -32,18 +32,40 @@ class RecentHistory:
         self._tables = tables
         # A cache of past balances. Each entry is a row number, and the balances of some accounts before that row.
         self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
+        # The earliest and the latest timestamp of each block, by its range of rows. Only a ledger whose timestamps are
+        # out of order needs them.
+        self._times: dict[tuple[int, int], tuple[int, int]] = {}
 
     def end_before(self, time: int) -> int | None:
         """Return the row number that follows the last row with a timestamp before `time`.
 
-        Returns None if no such row is in memory. The timestamps must ascend with the row numbers.
+        Returns None if no such row is in memory.
         """
         transfers = self._tables.transfers
         for block in reversed(transfers.blocks):
-            end = block.first + bisect_left(block.timestamps, time)
+            if not transfers.is_out_of_order:
+                end = block.first + bisect_left(block.timestamps, time)
+            elif block.timestamps and self._times_of(block)[0] < time:
+                end = block.end - next(at for at, found in enumerate(reversed(block.timestamps)) if found < time)
+            else:
+                continue
             if end > max(block.first, transfers.base):
                 return end
         return None
+
+    def first_from(self, time: int) -> int:
+        """Return the number of the first row in memory at or after `time`, or of the next row if there is none."""
+        for block in self._tables.transfers.blocks:
+            if block.timestamps and self._times_of(block)[1] >= time:
+                return block.first + next(at for at, found in enumerate(block.timestamps) if found >= time)
+        return len(self._tables.transfers)
+
+    def _times_of(self, block: RowBlock) -> tuple[int, int]:
+        if (rows := (block.first, block.end)) not in self._times:
+            current = {(one.first, one.end) for one in self._tables.transfers.blocks}
+            self._times = {known: times for known, times in self._times.items() if known in current}
+            self._times[rows] = min(block.timestamps), max(block.timestamps)
+        return self._times[rows]
 
     def rows(self, query: RowQuery) -> list[LedgerRow]:
         found: list[LedgerRow] = []

@@ -191,13 +191,14 @@ class PartialSum:
         return self._work_left > 0 and len(self.sums) < _LINES_MAX
 
     def _start(self) -> Slices[SumProgress]:
-        transfers, row = self._tables.transfers, self._end.row
+        row = self._end.row
         if self._time >= TIME_MAX:
             return SumProgress(self._time, self._accounts.start, row)
-        # If timestamps do not ascend, no single row marks the requested time. Each account's balances at that time must
-        # then be looked up separately.
-        is_out_of_order = transfers.is_out_of_order
-        row = min(row, (yield from self._history.rows_between(0, self._time))[1])
+        first_later, end = yield from self._history.rows_between(self._time + 1, self._time)
+        # If timestamps do not ascend around the requested time, no single row marks it. Each account's balances at that
+        # time must then be looked up separately.
+        is_out_of_order = first_later < end
+        row = min(row, end)
         # A sum by time must include a linked chain entirely or not at all. A sum by value date may split a chain,
         # because each of its rows counts on its own day.
         if self._day is None:

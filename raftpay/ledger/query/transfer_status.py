@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.query.history import RefundReader, RowHistory
+from raftpay.ledger.query.history import RowHistory
+from raftpay.ledger.query.refund_reader import RefundReader
 from raftpay.ledger.records import PendingStatus, TransferRecord
 from raftpay.ledger.reports import RELATED_MAX
 from raftpay.ledger.row import PENDING, VOID, LedgerRow, RowColumns

@@ -1,0 +1,54 @@
+"""Follows the chain of a transfer's refunds, their reversals and so on, on disk and in memory."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftpay.ledger.sealed_history import RowQuery, SealedHistory
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
+
+_ROWS_PER_SLICE: Final = 256
+
+
+class RefundReader:
+    """Computes how much of a transfer's refunds was itself reversed, for transfers that have left memory.
+
+    The result describes the ledger as it was when this reader was created. The work grows with the number of the
+    transfer's reversals, so callers cache the result. tables/reversed_amounts.py covers the transfers in memory.
+    """
+
+    def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
+        self._sealed, self._currencies = sealed, tables.accounts.currencies
+        self._blocks, self._end = tables.transfers.blocks[:], len(tables.transfers)
+
+    def reversed_refunds(self, row: int) -> Slices[int]:
+        """Return how much of the refunds of the transfer in `row` has been reversed in turn."""
+        level, total, sign = (yield from self._reversals_of([row])), 0, 1
+        for _ in range(LEVELS_MAX - 1):
+            targets, level = list(level), {}
+            for first in range(0, len(targets), _ROWS_PER_SLICE):
+                yield
+                level |= yield from self._reversals_of(targets[first : first + _ROWS_PER_SLICE])
+            total, sign = total + sign * sum(level.values()), -sign
+        return total
+
+    def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
+        """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
+        found, sealed_end = dict[int, int](), self._blocks[0].first
+        old = [row for row in targets if row < sealed_end]
+        for target in (yield from self._sealed.targeting(old, end=sealed_end)) if old else ():
+            first = target + 1
+            while first < sealed_end:
+                query = RowQuery(first, sealed_end, _ROWS_PER_SLICE, target=target)
+                page = yield from self._sealed.rows(query, self._currencies)
+                found.update((one.row, one.amount) for one in page)
+                first = page[-1].row + 1 if len(page) == _ROWS_PER_SLICE else sealed_end
+                yield
+        for block in self._blocks:
+            if len(block.ids) - block.reversals_known > 4 * _ROWS_PER_SLICE:
+                yield
+            if by_target := block.reversals():
+                offsets = (offset for target in targets for offset in by_target.get(target, ()))
+                found.update((block.first + at, block.amounts[at]) for at in offsets if block.first + at < self._end)
+        return found
