@@ -133,9 +133,7 @@ class GroupCommit:
         self.proposer = CommandProposer(config, replica, lifecycle, refusals, self._on_finished)
         self.sweeper = ExpirySweeper(replica, self.proposer)
         self.deadlines = WriteDeadlines(self._queue, self.proposer, config.limits.request_timeout_s, self._tell_drained)
-        self.pacing = WriteThrottle(
-            replica.ledger, self._loop.time, self._queue.small_events_max, host.memory_free_bytes
-        )
+        self.pacing = WriteThrottle(replica.ledger, priority, self._queue.small_events_max, host.memory_free_bytes)
         self._throttle_timer: asyncio.TimerHandle | None = None
         # Writes are paused while the archiving of history catches up. This timer ends the pause.
         self._pause_timer: asyncio.TimerHandle | None = None

@@ -10,6 +10,9 @@ log is growing:
 3. While small writes are arriving, a huge request is not decoded until the previous huge write has its results, and the
    payments that waited behind that write have had time to pass. If followers that are still applying it delay those
    payments, it waits for their answer too, because a client sends its next payments only then.
+
+This module has the one account of time that says when a costly caller rests. A long step on the event loop is charged
+to it, and so is a slow command (write_queue.py). While a caller rests, its large writes stay in the queue for the log.
 """
 
 import asyncio
@@ -27,6 +30,8 @@ _PAYING_S: Final = 0.05
 # A step that takes longer than COSTLY_S is followed by a rest, if the log has grown within RECENT_S.
 COSTLY_S: Final = 0.01
 RECENT_S: Final = 2.0
+# A command that takes longer than this is followed by a rest too. A full batch of ordinary transfers takes less.
+SLOW_COMMAND_S: Final = 0.1
 # A rest is much shorter than the silence after which a client gives up its connection.
 REST_S_MAX: Final = 1.0
 HUGE_BYTES: Final = MIB
@@ -49,6 +54,7 @@ class PaymentPriority:
         # The time at which each resting connection may go on, and the latest such time for each caller.
         self._connections: dict[CallerConnection, float] = {}
         self._callers: dict[str, float] = {}
+        self._last_rest_end_s = float("-inf")
         # When the latest small write arrived.
         self._paid_s = float("-inf")
         # The write that the next huge request waits for, until it is seen to have ended, and the time from which that
@@ -103,13 +109,33 @@ class PaymentPriority:
         """Record that a step of this connection's work has just ended, and has taken this long."""
         if took_s <= COSTLY_S or not self._has_grown_within(RECENT_S):
             return
-        now_s, name = self._loop.time(), connection.caller.name
+        now_s = self._loop.time()
+        name = connection.caller.name
         self._callers = {caller: end_s for caller, end_s in self._callers.items() if end_s > now_s - took_s}
         # If another connection of the caller was resting, count this step as if it had begun after that rest.
         start_s = self._callers[name] + took_s if name in self._callers else now_s
         rest_s = (took_s - COSTLY_S) * (len(self._callers) + (name not in self._callers))
-        self._callers[name] = self._connections[connection] = end_s = min(start_s + rest_s, now_s + REST_S_MAX)
+        end_s = self._connections[connection] = self._rest_until(name, start_s + rest_s)
         self._loop.call_at(end_s, self._end_rest, connection, end_s)
+
+    def charge_command(self, name: str, took_s: float) -> None:
+        """Record that a command of this caller has just been applied, and has kept others waiting for this long."""
+        assert took_s > SLOW_COMMAND_S
+        self._rest_until(name, self._loop.time() + took_s - SLOW_COMMAND_S)
+
+    def _rest_until(self, name: str, end_s: float) -> float:
+        """Let a caller rest until `end_s`, but for no longer than REST_S_MAX from now. Return when its rest ends."""
+        end_s = min(max(end_s, self._callers.get(name, end_s)), self._loop.time() + REST_S_MAX)
+        self._callers[name] = end_s
+        self._last_rest_end_s = max(self._last_rest_end_s, end_s)
+        return end_s
+
+    @property
+    def is_anyone_resting(self) -> bool:
+        return self._loop.time() < self._last_rest_end_s
+
+    def is_resting(self, name: str) -> bool:
+        return name in self._callers and self._loop.time() < self._callers[name]
 
     def _end_rest(self, connection: CallerConnection, end_s: float) -> None:
         if self._connections.get(connection) == end_s:

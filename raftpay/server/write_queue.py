@@ -10,12 +10,14 @@ WriteThrottle slows down writes that cost much more than their size suggests:
 1. While much metadata waits to be sealed (archived to disk), each caller can add only a little more. A post or a
    reversal copies the metadata of its target. So a request needs room for the most that it could store, and is charged
    what it did store.
-2. After a slow command, its caller's large requests wait about as long again, if other callers are writing.
+2. A caller's large requests wait while it rests (payment_priority.py), if other callers are writing. After a slow
+   command, it rests about as long again.
 3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
 """
 
+import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -27,6 +29,7 @@ from raftpay.config import KIB, MIB
 from raftpay.ledger import Ledger
 from raftpay.ledger.types import METADATA_BYTES_MAX
 from raftpay.server.calls import Call, CallerConnection
+from raftpay.server.payment_priority import SLOW_COMMAND_S, PaymentPriority
 from raftpay.server.requests import CheckedRequest, build_command, with_caller
 from raftpay.wire.fair_share import FairShare
 
@@ -220,11 +223,8 @@ class WriteQueue:
 UNSEALED_BYTES_MAX: Final = 48 * MIB
 # While metadata is throttled, each caller may add this much per second.
 ALLOWANCE_BYTES: Final = MIB
-# A command counts as slow if it takes longer than this. A full batch of ordinary transfers takes less.
-_USUAL_S: Final = 0.1
-_REST_S_MAX: Final = 1.0
-# A caller counts as an active writer for this many seconds after its last write.
-_RECENT_S: Final = 2.0
+# A caller counts as an active writer for this many seconds after its last write. That allows for a slow command.
+_WRITING_S: Final = 5.0
 # A request with at least _MUCH_KIB of metadata needs free memory on the leader: _RESERVE_BYTES plus _COPIES times its
 # metadata. The margin is large because a follower may still be archiving the previous request.
 _MUCH_KIB: Final = 64
@@ -233,7 +233,7 @@ _COPIES: Final = 8
 
 
 class WriteThrottle:
-    """Decides which queued writes must wait because they store much metadata or made the previous command slow.
+    """Decides which queued writes must wait because they store much metadata or their callers rest.
 
     `memory_free_bytes` returns how much more memory the process can get, or None if that is unknown.
     """
@@ -241,20 +241,22 @@ class WriteThrottle:
     def __init__(
         self,
         ledger: Ledger,
-        clock: Callable[[], float],
+        priority: PaymentPriority,
         small_events_max: int,
         memory_free_bytes: Callable[[], int | None],
     ) -> None:
-        self._ledger, self._clock, self._small_events_max = ledger, clock, small_events_max
+        self._ledger = ledger
+        self._priority = priority
+        self._clock = asyncio.get_running_loop().time
+        self._small_events_max = small_events_max
         self._memory_free_bytes = memory_free_bytes
         # The metadata bytes that each caller has added in the current second, which ends at `_renewal_s`.
         self._spent: Counter[str] = Counter()
         self._renewal_s = 0.0
         # The size of the metadata in memory after the last command, or None while metadata is not throttled.
         self._stored: int | None = None
-        # By caller: `_wrote_s` is the time of its last write, and `_rests_s` the time until which it is throttled.
+        # The time of each caller's last write.
         self._wrote_s: dict[str, float] = {}
-        self._rests_s: dict[str, float] = {}
 
     @property
     def _is_behind(self) -> bool:
@@ -263,16 +265,17 @@ class WriteThrottle:
     def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
         """Return the requests that must stay in the queue for now, and later requests of the same connections."""
         held, is_behind = set[QueuedWrite](), self._is_behind
-        if not is_behind and not self._rests_s:
+        if not is_behind and not self._priority.is_anyone_resting:
             return held
         now_s = self._clock()
-        self._rests_s = {name: end_s for name, end_s in self._rests_s.items() if end_s > now_s}
+        writers = self._writers(now_s)
         if now_s >= self._renewal_s:
             self._spent, self._renewal_s = Counter(), now_s + 1
         spent, connections = self._spent.copy(), set[CallerConnection]()
         for write in writes:
             name, cost = write.call.caller.name, is_behind * _metadata_bytes_max(write)
-            is_resting = name in self._rests_s and write.request.weight > self._small_events_max
+            is_large = write.request.weight > self._small_events_max
+            is_resting = is_large and self._priority.is_resting(name) and bool(writers - {name})
             if write.call.connection in connections or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
                 held.add(write)
                 connections.add(write.call.connection)
@@ -302,11 +305,13 @@ class WriteThrottle:
             self._wrote_s[write.call.caller.name] = now_s
             if grown > 0:
                 self._spent[write.call.caller.name] += min(grown, _metadata_bytes_max(write))
-        if took_s > _USUAL_S:
-            self._wrote_s = {name: at_s for name, at_s in self._wrote_s.items() if at_s > now_s - took_s - _RECENT_S}
-            if len(self._wrote_s) > 1:
-                name = max(batch, key=lambda write: write.request.weight).call.caller.name
-                self._rests_s[name] = now_s + min(took_s - _USUAL_S, _REST_S_MAX)
+        if took_s > SLOW_COMMAND_S and len(self._writers(now_s)) > 1:
+            self._priority.charge_command(max(batch, key=lambda write: write.request.weight).call.caller.name, took_s)
+
+    def _writers(self, now_s: float) -> Set[str]:
+        """Return the names of the callers that have written recently, and forget the others."""
+        self._wrote_s = {name: at_s for name, at_s in self._wrote_s.items() if at_s > now_s - _WRITING_S}
+        return self._wrote_s.keys()
 
 
 def _metadata_bytes_max(write: QueuedWrite) -> int:

@@ -26,6 +26,7 @@ from raftpay.server.rpc_server import RpcServer
 from raftpay.server.write_queue import QueuedWrite, WriteQueue, WriteThrottle
 from raftpay.wire.fair_share import TURN_BUDGET_S
 from raftpay.wire.rpc import encode_request
+from tests.client.clock import run_unhurried
 from tests.server.cluster import STEADY, run_scenario, until
 from tests.server.test_calls import Collected
 from tests.server.test_query_scheduler import Line
@@ -128,16 +129,18 @@ def test_a_caller_that_fills_the_write_queue_neither_keeps_another_out_nor_goes_
 
 
 def test_a_caller_rests_after_a_slow_command_only_if_others_write():
-    now_s, large, small = 100.0, write_of(GREEDY, 20), write_of(GREEDY)
-    pacing = WriteThrottle(Ledger(), lambda: now_s, small_events_max=10, memory_free_bytes=lambda: None)
-    pacing.ended([large], 0.6)
-    assert not pacing.held([large])
+    async def scenario():
+        large, small = write_of(GREEDY, 20), write_of(GREEDY)
+        pacing = WriteThrottle(Ledger(), PaymentPriority(int), small_events_max=10, memory_free_bytes=lambda: None)
+        pacing.ended([large], 0.6)
+        assert not pacing.held([large])
 
-    pacing.ended([write_of(MODEST)], 0.001)
-    pacing.ended([large], 0.6)
-    assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
-    now_s += 0.6
-    assert not pacing.held([large])
+        pacing.ended([write_of(MODEST)], 0.001)
+        pacing.ended([large], 0.6)
+        assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
+        await until(lambda: not pacing.held([large]))
+
+    run_unhurried(scenario())
 
 
 def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluster, monkeypatch):
