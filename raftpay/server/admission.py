@@ -31,7 +31,7 @@ from raftpay.server.calls import OVERLOADED, UNAVAILABLE, WRITE_LACKS_HISTORY
 from raftpay.server.history_gate import HistoryGate
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.quotas import Quotas
-from raftpay.server.read_ahead import Pause, ReadAhead
+from raftpay.server.read_ahead import ReadAhead, TurnWait
 from raftpay.server.reads import LIGHT_ROWS_MAX, QueryScheduler
 from raftpay.server.scope_check import ScopeCheck
 from raftpay.server.write_queue import QueuedWrite
@@ -136,7 +136,7 @@ class Admission:
             write.call.refuse(UNAVAILABLE, LEADER_CHANGED)
 
     def _run_job(self, job: DiskJob, then: Callable[[], None]) -> None:
-        if isinstance(job, Pause):
+        if isinstance(job, TurnWait):
             self._loop.call_later(job.seconds, then)
         else:
             self._jobs.run(job, then)

@@ -31,8 +31,8 @@ _TURN_INTERVAL_S: Final = 0.02
 _TURN_WAIT_SHARE: Final = 0.5
 
 
-class Pause(DiskJob):
-    """A stage yields this to be resumed after `seconds`."""
+class TurnWait(DiskJob):
+    """A write that waits for its turn yields this, to be resumed after `seconds`."""
 
     __slots__ = ("seconds",)
 
@@ -75,7 +75,7 @@ class ReadAhead:
                 if self._loop.time() > write.arrived_s + _TURN_WAIT_SHARE * self._timeout_s:
                     self._end_turn(write)
                     return
-                yield Pause(_TURN_INTERVAL_S)
+                yield TurnWait(_TURN_INTERVAL_S)
             yield from self._ledger.read_ahead(command)
 
     def _end_turn(self, write: QueuedWrite) -> None:
