@@ -9,6 +9,7 @@ import pytest
 
 from raftpay.client.core import SILENCE_S_MAX
 from raftpay.errors import NotCommitted, OutcomeUnknown
+from raftpay.failover.fence import LeasedFence
 from raftpay.lab.sim.client_history import ClientHistory
 from raftpay.lab.sim.clients import ClientProcess
 from raftpay.lab.sim.lasting_faults import LastingFaults
@@ -20,7 +21,7 @@ from raftpay.ledger import Account
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
 from raftpay.raft.timing import clock_replaced
 from raftpay.server.lifecycle import Lifecycle
-from tests.lab.sim.mutations.operators import Around, taken_out
+from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
 from tests.lab.sim.test_self_promotion import ARMED, Sites
 
 pytestmark = pytest.mark.usefixtures("simulator")
@@ -163,7 +164,12 @@ def test_reads_go_on_until_the_lease_ends_although_a_payment_waits():
         assert 18.0 < read_s[-1] < 20.5
 
 
-def test_a_payment_that_waits_for_longer_than_the_lease_is_acknowledged():
+def test_the_listings_that_release_payments_keep_the_lease_without_any_poll():
+    with writing(lease_s=2.0) as primary, taken_out([Skipped(LeasedFence._poll)]):
+        assert primary.longest_pause_s(6.0) < 1.0
+
+
+def test_a_payment_whose_listing_takes_longer_than_the_lease_is_acknowledged():
     verdicts = []
 
     def record(may_acknowledge, lifecycle):
@@ -171,12 +177,12 @@ def test_a_payment_that_waits_for_longer_than_the_lease_is_acknowledged():
         return verdicts[-1]
 
     with writing(lease_s=2.0) as primary, taken_out([Around(Lifecycle.may_acknowledge, record)]):
-        for outage_s in (2.5, 2.7, 2.9, 3.1):
-            primary.route.cuts[EVERYONE] = StoreCondition.THROTTLING
-            primary.run._wait(outage_s)
+        for slow_s in (2.6, 2.8, 3.0, 3.2):
+            primary.route.latency_s = 2.5
+            primary.run._wait(slow_s)
             assert primary.leader.process.raft.gate.is_holding
-            primary.route.cuts.clear()
-            assert primary.longest_pause_s(2.0) < 1.5
+            primary.route.latency_s = 0.0
+            assert primary.longest_pause_s(6.0) < 4.0
 
     assert set(verdicts) == {True}
 
