@@ -14,6 +14,7 @@ from raftpay.admin.local_history import known_history, sealed_history
 from raftpay.admin.node_rebuild import put_aside
 from raftpay.admin.probe import is_serving, probe, readiness_problem
 from raftpay.analytics.export import node_source
+from raftpay.client.record_client import RecordClient
 from raftpay.errors import HistoryMissingError, LocalClusterError, MembershipError, NotCommitted
 from raftpay.failover.quorum_loss import make_plan
 from raftpay.health.conditions import evidence_in
@@ -83,8 +84,8 @@ class Refill:
 
 
 @asynccontextmanager
-async def refilling(run_cluster, *, is_hidden=True, first=()):
-    async with run_cluster(STEADY, start=False) as cluster:
+async def refilling(run_cluster, *, is_hidden=True, first=(), settings=""):
+    async with run_cluster(STEADY + settings, start=False) as cluster:
         await cluster.start(sizes=SIZES)
         leader, (other, wiped) = await cluster.leader(), await cluster.followers()
         client = await cluster.client(leader)
@@ -181,6 +182,28 @@ def test_a_leader_without_history_refuses_only_the_writes_that_need_it(run_clust
     run_scenario(scenario)
 
 
+def test_old_refunds_in_the_client_of_a_gateway_delay_no_new_payment(run_cluster):
+    async def scenario():
+        async with refilling(run_cluster) as refill:
+            await refill.let_wiped_lead()
+            async with RecordClient([refill.wiped.node_config.client], deadline_s=60) as client:
+                refunds, refused = [], refill.wiped.rpc_server.refused
+                for number in range(3):
+                    refund = Transfer.refund(f"refund-{number}", f"t{number}")
+                    refunds.append(asyncio.create_task(client.create_transfer(refund)))
+                    count = refused.total()
+                    await until(lambda count=count: refused.total() > count)
+
+                outcomes = await asyncio.gather(*(client.create_transfer(new(number)) for number in range(10)))
+
+                assert [outcome.result for outcome in outcomes] == [0] * 10
+                assert not any(task.done() for task in refunds)
+                refill.give_back()
+                assert [outcome.result for outcome in await asyncio.gather(*refunds)] == [0] * 3
+
+    run_scenario(scenario)
+
+
 def test_the_second_capture_of_an_old_hold_is_not_logged_behind_the_first(run_cluster):
     """Each needs no history while the hold is open, but the second does once the first has ended it."""
     hold = Transfer("h", "alice", "bob", 5, flags=int(TransferFlag.PENDING))
@@ -190,7 +213,9 @@ def test_the_second_capture_of_an_old_hold_is_not_logged_behind_the_first(run_cl
         return Transfer(f"capture-{number}", "", "", None, flags=int(TransferFlag.POST_PENDING), target_id="h")
 
     async def scenario():
-        async with refilling(run_cluster, first=(hold, raised)) as refill:
+        async with refilling(
+            run_cluster, first=(hold, raised), settings="[commit]\ncommands_in_flight_max = 2\n"
+        ) as refill:
             await refill.let_wiped_lead()
             one, other = [await refill.cluster.client(refill.wiped) for _ in range(2)]
             commit, resume = refill.wiped.service.group_commit, refill.wiped.raft.pause_applying()
