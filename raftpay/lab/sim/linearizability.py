@@ -389,17 +389,27 @@ class _Audit:
                         raise self._trace.violated("at most once", f"{name} was created again at {results.timestamp}")
                     self._created.add(name)
 
+    def _answer(self, query: RecordedQuery) -> bytes:
+        """Return the answer that the log gives. An unopened ledger may name its origin's lineage in the cursors."""
+        epoch = self.epoch
+        if not epoch.is_open and epoch.origin is not None:
+            with suppress(ClientError):
+                answer = _ask_again(self.ledger, query, replace(epoch, lineage=epoch.origin.lineage))
+                if answer == _sent(query):
+                    return answer
+        return _ask_again(self.ledger, query, epoch)
+
     def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
         for query, spanning in self._spanning.items():
             if (query.since or 0) <= self.ledger.time and not spanning.is_explained:
                 # The query's cursor may point past this earlier state, which then refuses the query. Skip this state.
                 with suppress(ValueError, ClientError):
-                    spanning.compare(self.ledger, _ask_again(self.ledger, query, self.epoch))
+                    spanning.compare(self.ledger, self._answer(query))
         while self._queries and is_due(self._queries[-1]):
             query = self._queries.pop()
             if query in self._spanning and self._spanning.pop(query).is_explained:
                 continue
-            sent, found = _sent(query), _ask_again(self.ledger, query, self.epoch)
+            sent, found = _sent(query), self._answer(query)
             if found != sent or query.time != self.ledger.time:
                 raise self._trace.violated(
                     "linearizability",
