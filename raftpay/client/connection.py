@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
-from raftpay.client.live_ledger import KnownLedger
+from raftpay.client.live_ledger import KnownLedger, undecided_reason
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
 from raftpay.protocol.ledger_state import MAYBE_STALE
@@ -326,6 +326,8 @@ class ConnectionPool:
         if not clusters.is_live(connection.epoch):
             await self._search_live()
         why = clusters.skip_reason(connection.epoch, self._greetings())
+        if not why and self.known.lineage is None:
+            why = undecided_reason(connection.epoch, self._greetings())
         if not why:
             self._learn_lineage(connection)
         return why

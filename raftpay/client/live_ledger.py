@@ -44,6 +44,18 @@ def not_live_warning(state: LedgerState) -> str:
     return f"This is not the live ledger ({state}): later transfers may be in another cluster, or in its backup."
 
 
+def undecided_reason(node: Welcome, others: Iterable[Welcome]) -> str:
+    """Return why a new client must not belong to this node's ledger yet, or "".
+
+    A node without a leader does not say whether its ledger is open. If it descends from a ledger that is not known to
+    be live, it may have replaced that one, and a client that chose the old ledger now could never write again.
+    """
+    for other in others if state_of(node) in MAYBE_STALE else ():
+        if state_of(other) is LedgerState.LEADERLESS and not other.is_copy and node.founding_id in other.ancestors:
+            return f"its ledger is {state_of(node)}, and a cluster that was restored from it has no leader yet"
+    return ""
+
+
 class KnownClusters:
     """What the nodes' handshakes have revealed about the clusters. Clients with the same addresses may share one."""
 

@@ -56,6 +56,18 @@ def test_an_old_site_that_has_returned_answers_only_local_reads_and_teaches_no_l
     with_two(PROMOTED, replace(FIRST, standing="unconfirmed"), test)
 
 
+def test_a_new_client_does_not_choose_the_old_site_while_the_new_one_elects_a_leader():
+    async def test(_new, old, client):
+        old.usual = answer_with([None])
+
+        with pytest.raises(NotCommitted):
+            await client.lookup_transfers(["t"], deadline_s=0.3)
+
+        assert (client.known.lineage, old.arrivals) == (None, [])
+
+    with_two(replace(PROMOTED, standing="leaderless", is_open=False), replace(FIRST, standing="unconfirmed"), test)
+
+
 def test_a_cluster_that_cannot_see_its_target_answers_while_no_other_has_taken_over():
     async def test(standby, first, client):
         first.usual = answer_with([None])
