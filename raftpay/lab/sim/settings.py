@@ -89,7 +89,7 @@ class SimSettings:
     replica: ReplicaOptions
     # The commit options. Their limit on commands in flight varies, so a cut-off leader logs one stale entry or many.
     commit: CommitConfig
-    limits: LimitsConfig = LIMITS
+    limits: LimitsConfig = field(default_factory=lambda: LIMITS)
 
     @classmethod
     def draw(
