@@ -21,7 +21,6 @@ from raftpay.lab.sim.network import LinkProfile
 from raftpay.lab.sim.settings import CLUSTER, SimSettings, client_address
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Transfer
-from raftpay.raft.timing import clock_replaced
 from raftpay.replica.replica import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
 
@@ -98,7 +97,7 @@ class Far:
                 transfers = [Transfer(f"{name}-{batch}-{number}", "a0", "a1", 1) for number in range(BATCH)]
                 assert (await program.client.create_transfers(transfers)).are_ok
 
-        with clock_replaced(schedule.engine_clock), without_logs_and_gc():
+        with without_logs_and_gc():
             simulation.begin()
             leaders = len(simulation.invariants.leaders)
             self._run(singles, self.programs[:1])

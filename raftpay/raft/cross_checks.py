@@ -22,7 +22,7 @@ from raftpay.errors import ClockError, DivergedLedgerError
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import FollowerCrossCheck, HeartbeatReply, LeaderCrossCheck
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 from raftpay.times import utc_text
 
 # A monotonic clock is assumed to drift by at most 1 ns in 1,000. Real clocks drift ten times less.
@@ -180,7 +180,8 @@ class DigestDispute:
 class DivergenceDetector:
     """Detects that the ledger of the node `name` has diverged, by comparing its recent digests with the majority's."""
 
-    def __init__(self, name: str, is_majority: IsMajority) -> None:
+    def __init__(self, name: str, is_majority: IsMajority, now: Clock) -> None:
+        self._now = now
         self._name, self._is_majority = name, is_majority
         # Digests by log index: this node's own, the majority's, and (on a leader) those that each member reported.
         self._own: dict[int, int] = {}
@@ -240,7 +241,7 @@ class DivergenceDetector:
                     self._dispute = dispute if dispute.left > 0 and index != dispute.index else None
                 return
         if len(set(digests.values())) > 1 and (dispute is None or index > dispute.index):
-            since_s = now() if dispute is None else dispute.since_s
+            since_s = self._now() if dispute is None else dispute.since_s
             self._dispute = DigestDispute(index, sorted(digests), since_s, self._turns)
 
     def _keep(self, samples: dict[int, int], index: int, digest: int) -> None:
@@ -272,7 +273,7 @@ class DivergenceDetector:
     def dispute(self) -> str:
         """Return a message for the operator if the members' digests differ and none has a majority, else ""."""
         dispute = self._dispute
-        if dispute is None or now() - dispute.since_s <= _DISPUTE_GRACE_S:
+        if dispute is None or self._now() - dispute.since_s <= _DISPUTE_GRACE_S:
             return ""
         differing = ", ".join(dispute.names)
         return (
@@ -296,13 +297,14 @@ _COMPARE_EVERY_NS: Final = 10_000_000
 class CrossChecks:
     """Writes and reads the clock and digest fields of one node's heartbeats and heartbeat replies."""
 
-    def __init__(self, options: RaftOptions, membership: Membership, wall_ns: Callable[[], int]) -> None:
+    def __init__(self, options: RaftOptions, membership: Membership, now: Clock, wall_ns: Callable[[], int]) -> None:
+        self._now = now
         self._name, self._membership = options.name, membership
-        self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, _steady_ns)
+        self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, self._steady_ns)
         self._has_heard = False
         # The result of the last clock comparison: (its monotonic time, the cluster's time minus the monotonic time).
         self._compared: tuple[int, int] | None = None
-        self.divergence = DivergenceDetector(options.name, self._is_majority)
+        self.divergence = DivergenceDetector(options.name, self._is_majority, now)
         self._dispute = ""
 
     def to_followers(self) -> LeaderCrossCheck:
@@ -329,7 +331,7 @@ class CrossChecks:
 
     def time_ns(self) -> int:
         """Return the cluster's time, on a leader. Raises ClockError if no majority of clocks has agreed yet."""
-        steady_ns = _steady_ns()
+        steady_ns = self._steady_ns()
         if self._compared is None or steady_ns - self._compared[0] > _COMPARE_EVERY_NS:
             time_ns = self.clocks.time_ns(self._is_majority)
             self._compared = steady_ns, time_ns - steady_ns
@@ -347,6 +349,5 @@ class CrossChecks:
         reached = dict.fromkeys(names, 1)
         return self._membership.reached_by_majority(reached.pop(self._name, 0), reached.items()) > 0
 
-
-def _steady_ns() -> int:
-    return int(now() * 1e9)
+    def _steady_ns(self) -> int:
+        return int(self._now() * 1e9)

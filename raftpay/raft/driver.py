@@ -11,7 +11,6 @@ from typing import Protocol
 
 from raftpay.errors import LeadershipLostError, RaftError, StorageError, WireError
 from raftpay.raft.engine import FOLLOWER, Engine
-from raftpay.raft.timing import now
 from raftpay.storage.journal import Journal, SyncJob
 
 logger = logging.getLogger("raftpay.raft")
@@ -38,8 +37,9 @@ class Driver:
         self, engine: Engine, journal: Journal, on_tick: Callable[[], None], on_fsync: Callable[[float], None]
     ) -> None:
         self._engine, self._journal, self._on_tick, self._on_fsync = engine, journal, on_tick, on_fsync
+        self._now = engine.now
         self._sync_begun_s = 0.0
-        self._ticked_s = now()
+        self._ticked_s = self._now()
         self._loop = asyncio.get_running_loop()
         # This future completes with the error when the engine has stopped itself.
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
@@ -93,7 +93,7 @@ class Driver:
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self._engine.options.heartbeat_s / 4, self._tick)
         # The event loop reads its sockets between any two ticks, but it may have been blocked since.
-        self._engine.elections.read_until_s, self._ticked_s = self._ticked_s, now()
+        self._engine.elections.read_until_s, self._ticked_s = self._ticked_s, self._now()
         self._step(is_timer=True)
 
     def _step(self, *, is_timer: bool = False) -> None:
@@ -131,13 +131,13 @@ class Driver:
         job = self._journal.begin_sync()
         if job is not None:
             self._is_syncing = self._is_acknowledging = True
-            self._sync_begun_s = now()
+            self._sync_begun_s = self._now()
             self._syncs.submit(job)
 
     @property
     def syncing_s(self) -> float:
         """Return how long the running fsync has taken so far, or 0 if none is running."""
-        return now() - self._sync_begun_s if self._is_syncing else 0.0
+        return self._now() - self._sync_begun_s if self._is_syncing else 0.0
 
     def _sync_done(self, job: SyncJob, error: StorageError | None) -> None:
         self._is_syncing = False

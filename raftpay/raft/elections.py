@@ -18,7 +18,6 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
 from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.read_index import PendingReads
-from raftpay.raft.timing import now
 
 # A learner campaigns only after it has refused this many pre-votes, so that the voters can try to get elected first.
 REFUSALS_MIN: Final = 4
@@ -45,6 +44,7 @@ class Elections:
         events: RaftEventLog,
     ) -> None:
         self._state, self._log, self._membership, self._reads = state, log, membership, reads
+        self._now = state.now
         self._timeouts, self._rng = membership.timeouts, rng
         self._events = events
         # Why this node will campaign next. This is only logged.
@@ -59,7 +59,7 @@ class Elections:
         self._restart_timer()
         # When this node last heard from the leader, or minus infinity if the leader is gone. It starts at `now()`, so
         # that a restarted node grants no pre-vote before peers could tell it that its disk was rolled back.
-        self._leader_contact_s = now()
+        self._leader_contact_s = self._now()
         # The term of the running pre-vote and the peers that granted it, or None.
         self._pre_vote: tuple[int, set[str]] | None = None
         # The peers that voted for this candidate. A set cannot count a voter twice (PySyncObj defect S17).
@@ -71,7 +71,7 @@ class Elections:
         """Restart the election timer with a new random timeout (Raft paper 5.2)."""
         timeouts = self._timeouts
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
-        self.deadline_s = now() + timeout_s + (0.0 if self._busy_term is None else self._grace_s)
+        self.deadline_s = self._now() + timeout_s + (0.0 if self._busy_term is None else self._grace_s)
 
     # ---- long work must not cause an election, because a new leader would have the same work to do
 
@@ -80,7 +80,7 @@ class Elections:
 
         A peer's messages may then be waiting unread, so its silence proves nothing.
         """
-        now_s = now()
+        now_s = self._now()
         return self.read_until_s if now_s - self.read_until_s > self._timeouts.heartbeat_s else now_s
 
     @property
@@ -97,7 +97,7 @@ class Elections:
     def working(self) -> Outgoing:
         """Return a keep-alive for the leader if this follower is too busy applying entries to answer heartbeats."""
         leader = self._state.leader
-        is_late = now() - self._leader_contact_s > 2 * self._timeouts.heartbeat_s
+        is_late = self._now() - self._leader_contact_s > 2 * self._timeouts.heartbeat_s
         return [(leader, self._sign_of_life())] if leader is not None and is_late else []
 
     def _sign_of_life(self) -> HeartbeatReply:
@@ -113,7 +113,7 @@ class Elections:
         if term > state.term and not self.adopt_term(term):
             # The peer leads, but our disk is too full to save its term. Record the contact anyway, so that this node
             # neither campaigns nor supports another candidate.
-            self._leader_contact_s = now()
+            self._leader_contact_s = self._now()
             self._restart_timer()
             return False
         if state.role == LEADER:
@@ -124,7 +124,7 @@ class Elections:
             state.follow(peer)
             self._reason = _TIMED_OUT
             self._events.note("follows", f"follows {peer}")
-        self._leader_contact_s, self._pre_vote, self._refusals = now(), None, 0
+        self._leader_contact_s, self._pre_vote, self._refusals = self._now(), None, 0
         self._restart_timer()
         return True
 
@@ -135,7 +135,7 @@ class Elections:
         """
         term = self._state.term
         is_led = peer == self._state.leader and self._state.role == FOLLOWER
-        if not is_led or now() - self._leader_contact_s < self._timeouts.heartbeat_s:
+        if not is_led or self._now() - self._leader_contact_s < self._timeouts.heartbeat_s:
             return []
         self.is_led_by(peer, term)
         return [(peer, self._sign_of_life())]
@@ -151,7 +151,9 @@ class Elections:
         self.note_busy(is_busy=False)
         self._state.forget_leader()  # Stop redirecting clients to that leader.
         if may_campaign:
-            self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
+            self.deadline_s = min(
+                self.deadline_s, self._now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s
+            )
 
     def is_followed_by(self, peer: str, term: int) -> bool:
         """Return whether this node leads, and `peer` has replied in the current term. If so, record the contact."""
@@ -285,7 +287,7 @@ class Elections:
             act()
         except DiskFullError:
             self._state.step_down()
-            self.deadline_s = now() + 2 * self._timeouts.election_timeout_max_s
+            self.deadline_s = self._now() + 2 * self._timeouts.election_timeout_max_s
 
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> Outgoing:
         """Campaign at once, without a pre-vote, because the leader is handing over to this node (Raft thesis 3.10).

@@ -4,7 +4,8 @@ The rules are in elections.py, replication.py, membership.py and read_index.py. 
 role, term and vote. Ids such as S1 and D1 refer to PySyncObj's defects in docs/internals/raft.md.
 
 The engine has no sockets, threads or event loop. Messages enter through `receive` and leave through the `send`
-callback, and time passes by `tick`. The journal is written at once; the caller fsyncs it and then calls `synced`.
+callback. It reads the clock that it is given, and does what is due at each `tick`. The journal is written at once; the
+caller fsyncs it and then calls `synced`.
 After each such event, invariants.py checks the state.
 """
 
@@ -53,7 +54,7 @@ from raftpay.raft.release_gate import ReleaseGate
 from raftpay.raft.replication import FollowerLog, Replication
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.spares import SparePolicy
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
@@ -82,6 +83,7 @@ class Engine:
         options: RaftOptions,
         log: RaftLog,
         *,
+        now: Clock,
         apply: Callable[[int, bytes], object],
         prepare: Callable[[int, bytes], bool] = lambda index, payload: True,
         send: Callable[[str, Message], None],
@@ -93,11 +95,12 @@ class Engine:
         clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         rng = rng or random.Random()
+        self.now = now
         self.options, self.log, self.snapshots = options, log, snapshots
         self._transmit, self._on_role = send, on_role
         self._on_members, self._on_hello_changed = on_members, on_hello_changed
-        self.state = RaftState(options, log, self._role_changed)
-        self.membership = Membership(options, log)
+        self.state = RaftState(options, log, now, self._role_changed)
+        self.membership = Membership(options, log, now)
         self.timeouts = self.membership.timeouts
         self.reads = PendingReads(first_number=rng.getrandbits(48))
         self._events = RaftEventLog(self.state, log.journal)
@@ -108,7 +111,7 @@ class Engine:
         self.full_disks = FullDisks(options.name, log.journal, self.state, self.membership)
         self.gate = ReleaseGate(self.state)
         self.applier = Applier(log, self.state, self.gate, prepare, apply)
-        self.cross_checks = CrossChecks(options, self.membership, clock_ns)
+        self.cross_checks = CrossChecks(options, self.membership, now, clock_ns)
         self.spares = SparePolicy(options, self.membership, self.cross_checks.clocks)
         self.changes = MemberChanges(log, self.state, self.membership, self.replication, self._add, spares=self.spares)
         self.bootstrapper = Bootstrapper(
@@ -123,7 +126,6 @@ class Engine:
         if snapshots is not None and snapshots.index > 0:
             # Everything in the snapshot is committed and applied already.
             self.state.applied_index = self.state.commit_index = snapshots.index
-        self.membership.has_changed()
         self.state.set_other_voters(self.membership.other_voters)
         self._invariants = NodeInvariants(options.name, log, self.state, self.replication)
 
@@ -267,23 +269,23 @@ class Engine:
             if self.gate.has_ended and self.gate.passed_index > snapshots.index:
                 # Take a snapshot, or a restart would wait for a synchronous backup target that may be gone.
                 snapshots.is_wanted = True
-            snapshots.tick(self.applied_index, now())
+            snapshots.tick(self.applied_index, self.now())
 
     def _tick_as_leader(self) -> None:
         self._commit()
         # After long work, the followers' replies may be waiting unread.
-        unread_s = max(0.0, now() - self.elections.listened_until_s())
+        unread_s = max(0.0, self.now() - self.elections.listened_until_s())
         self.state.tick_as_leader(fallback_timeout_s=2 * self.timeouts.election_timeout_max_s + unread_s)
         if self.state.role != LEADER:
             self._events.note("steps_down", "steps down, because no majority answers")
         self.applier.advance()
-        if self.state.role == LEADER and now() > self._heartbeat_due_s:
+        if self.state.role == LEADER and self.now() > self._heartbeat_due_s:
             self._broadcast()
         self.changes.tick()
 
     def keep_alive(self) -> None:
         """Send overdue heartbeats or replies during slow work. It is safe to call while an entry is being applied."""
-        if (now_s := now()) <= self._kept_alive_s + self.timeouts.heartbeat_s:
+        if (now_s := self.now()) <= self._kept_alive_s + self.timeouts.heartbeat_s:
             return
         if self.state.role != LEADER:
             if replies := self.elections.working():
@@ -479,11 +481,11 @@ class Engine:
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.is_followed_by(peer, reply.term):
             progress = self.replication.followers[peer]
-            progress.heard_s = now()
+            progress.heard_s = self.now()
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
             self.full_disks.on_report(peer, is_full=reply.is_full)
             if reply.sent_us:  # A keep-alive has no send time, so it gives no round trip.
-                self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
+                self.membership.measured(peer, int(self.now() * 1e6) - reply.sent_us)
                 self.cross_checks.from_follower(peer, reply)
 
     # ---- messages of a leader ---------------------------------------------------------------------------------------
@@ -493,7 +495,7 @@ class Engine:
         self._send(peer, TimeoutNow(self.term))
 
     def _broadcast(self) -> None:
-        self._heartbeat_due_s = now() + self.timeouts.heartbeat_s
+        self._heartbeat_due_s = self.now() + self.timeouts.heartbeat_s
         self._replicate_to(self.replication.connected())
 
     def _replicate_to(self, peers: Iterable[str]) -> None:
@@ -581,7 +583,7 @@ class Engine:
 
     def _check_members(self) -> None:
         """Switch to the configuration that is now in force, if it has changed."""
-        if self.membership.has_changed():
+        if self.membership.adopt_change():
             self.state.set_other_voters(self.membership.other_voters)
             if self.role == LEADER:
                 self.replication.members_changed()

@@ -13,7 +13,6 @@ from typing import Final, Literal
 
 from raftpay.log import log_line
 from raftpay.raft.pysyncobj_state import RaftState
-from raftpay.raft.timing import now
 from raftpay.storage.journal import Journal
 
 logger = logging.getLogger("raftpay.raft")
@@ -44,6 +43,7 @@ class RaftEventLog:
 
     def __init__(self, state: RaftState, journal: Journal) -> None:
         self._state, self._journal = state, journal
+        self._now = state.now
         # A token bucket: `_allowance` is the number of lines that were still allowed at the time `_counted_s`.
         self._allowance, self._counted_s = 0.0, float("-inf")
         self._left_out = 0
@@ -60,7 +60,7 @@ class RaftEventLog:
             return
         if kind in ("follows", "elected"):
             self._noted.clear()
-        now_s = now()
+        now_s = self._now()
         self._allowance = min(BURST_LINES, self._allowance + (now_s - self._counted_s) * LINES_PER_S)
         self._counted_s = now_s
         if self._allowance < 1:

@@ -4,6 +4,7 @@ The node introduces itself truthfully, but ignores all messages of Raft, so it n
 To its peers it looks like a node that is paused. It serves its own files too, so two such nodes can repair each other.
 """
 
+import asyncio
 from collections.abc import Callable
 
 from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
@@ -30,8 +31,8 @@ class FilePeer:
         transfers: SnapshotOptions,
         links: Callable[[RaftOptions, PeerEvents], PeerNetwork],
     ) -> None:
-        membership = Membership(options, log)
-        membership.recount()
+        now = asyncio.get_running_loop().time
+        membership = Membership(options, log, now)
         self.addresses = membership.addresses(0)
         # The peers to which a connection is open, and those of them that `next_peer` has not returned since it opened.
         self._reached: set[str] = set()
@@ -47,7 +48,13 @@ class FilePeer:
         )
         self._links = links(options, events)
         self._files: FileTransfers = FileTransfers(
-            log.journal, disk, transfers, self._links.send, lambda: sorted(self._reached), self._reached.__contains__
+            log.journal,
+            disk,
+            transfers,
+            now,
+            self._links.send,
+            lambda: sorted(self._reached),
+            self._reached.__contains__,
         )
 
     async def start(self) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from raftpay.errors import CorruptionError, DiskFullError, ProtocolError, StorageError
 from raftpay.raft.messages import FileChunk, FileDamaged, FileFetch
 from raftpay.raft.state_machine import Send, SnapshotOptions
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
 
@@ -96,6 +96,7 @@ class FileTransfers:
     # None if the node has only a journal, and no files to serve.
     disk: Disk | None
     options: SnapshotOptions
+    now: Clock
     send: Send
     # Returns the members that can be asked for a file now.
     connected: Callable[[], Sequence[str]]
@@ -118,7 +119,7 @@ class FileTransfers:
     def tick(self) -> None:
         """Retry stalled downloads with the next peer, and send the chunks that the rate limit held back."""
         if self.downloads:
-            now_s = now()
+            now_s = self.now()
             for download in list(self.downloads):
                 is_waiting = download in self.downloads and download.asked_bytes > download.have_bytes
                 if is_waiting and now_s - self.heard_s[download.peers[0]] > TIMEOUT_S:
@@ -130,7 +131,7 @@ class FileTransfers:
     def received(self, peer: str, message: FileFetch | FileChunk | FileDamaged) -> None:
         match message:
             case FileFetch() if not self.is_reached(peer):
-                self.early.setdefault(peer, deque(maxlen=WAITING_MAX)).append((now(), message))
+                self.early.setdefault(peer, deque(maxlen=WAITING_MAX)).append((self.now(), message))
             case FileFetch():
                 self.waiting.setdefault(peer, deque(maxlen=WAITING_MAX)).append(message)
                 self._serve()
@@ -148,7 +149,7 @@ class FileTransfers:
         self.waiting.pop(peer, None)
         if peer in self.early and self.is_reached(peer):
             for asked_s, message in self.early.pop(peer):
-                if now() - asked_s <= TIMEOUT_S:
+                if self.now() - asked_s <= TIMEOUT_S:
                     self.received(peer, message)
         for download in self.downloads:
             if download.peers[0] == peer:
@@ -191,7 +192,7 @@ class FileTransfers:
         for download in self.downloads:
             while room > 0 and not download.is_fully_requested:
                 if download.asked_bytes == download.have_bytes:
-                    self.heard_s[download.peers[0]] = now()
+                    self.heard_s[download.peers[0]] = self.now()
                 size = self.options.chunk_bytes
                 if download.total_bytes is not None:
                     size = min(size, download.total_bytes - download.asked_bytes)
@@ -201,7 +202,7 @@ class FileTransfers:
 
     def _take(self, peer: str, chunk: FileChunk) -> None:
         """Store a chunk if it is the next one that a download expects. Ignore any other chunk as stale."""
-        self.heard_s[peer] = now()
+        self.heard_s[peer] = self.now()
         wanted = chunk.name, peer, chunk.offset
         download = next((one for one in self.downloads if (one.name, one.peers[0], one.have_bytes) == wanted), None)
         if download is None:
@@ -240,7 +241,7 @@ class FileTransfers:
 
     def _serve(self) -> None:
         """Send requested chunks, taking the peers in turn, as far as the rate limit allows."""
-        now_s = now()
+        now_s = self.now()
         while self.waiting and self.rate.is_due(now_s):
             peer = next(iter(self.waiting))
             messages = self.waiting.pop(peer)

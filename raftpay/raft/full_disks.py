@@ -17,7 +17,6 @@ from typing import Final
 from raftpay.raft.log import NO_OP
 from raftpay.raft.membership import Membership
 from raftpay.raft.pysyncobj_state import LEADER, RaftState
-from raftpay.raft.timing import now
 from raftpay.storage.journal import Journal
 
 _LOOK_EVERY_S: Final = 0.25
@@ -28,13 +27,14 @@ class FullDisks:
 
     def __init__(self, name: str, journal: Journal, state: RaftState, membership: Membership) -> None:
         self._name, self._journal, self._state, self._membership = name, journal, state, membership
+        self._now = state.now
         # The followers whose latest reply in this term said that their disk is full.
         self.followers: set[str] = set()
         self._look_due_s = 0.0
 
     def tick(self) -> None:
-        if now() >= self._look_due_s:
-            self._look_due_s = now() + _LOOK_EVERY_S
+        if self._now() >= self._look_due_s:
+            self._look_due_s = self._now() + _LOOK_EVERY_S
             self._journal.recheck_space()
 
     def on_report(self, peer: str, *, is_full: bool) -> None:
@@ -54,7 +54,7 @@ class FullDisks:
     @property
     def has_majority_with_space(self) -> bool:
         """Return whether a majority of the voters is responsive and has free disk space."""
-        heard = self._state.heard_since(now() - 2 * self._membership.timeouts.election_timeout_max_s)
+        heard = self._state.heard_since(self._now() - 2 * self._membership.timeouts.election_timeout_max_s)
         able = [(peer, 1) for peer in heard if peer in self._state.reached and peer not in self.followers]
         return self._membership.reached_by_majority(not self._journal.is_full, able) > 0
 

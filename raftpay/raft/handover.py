@@ -30,7 +30,6 @@ from raftpay.raft.engine import LEADER, Engine
 from raftpay.raft.messages import HealthStats, TargetAccess
 from raftpay.raft.node_health import BULK_BYTES_S, SLOW_LINKS, HealthMonitor, HealthSurvey, StepAsidePolicy
 from raftpay.raft.state_machine import RETRY_S
-from raftpay.raft.timing import now
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -114,6 +113,7 @@ class Handover:
         step_aside_policy: StepAsidePolicy,
     ) -> None:
         self._engine, self._until, self._successors = engine, until, successors
+        self._now = engine.now
         self._health, self._step_aside_policy = health, step_aside_policy
         # Each of these is called when this node asks another node to take over because this one is unhealthy.
         self.on_step_aside: list[Callable[[], None]] = []
@@ -124,7 +124,7 @@ class Handover:
         self._applied_index = 0
         self._stuck_seconds = 0
         # The time since which the cluster has been healthy. It is set to a future time to delay the next handover.
-        self._healthy_since_s = now()
+        self._healthy_since_s = self._now()
         self._task: asyncio.Task[None] | None = None
         # The node that was last asked to take over, and the earliest time for the next request.
         self._asked, self._next_s = "", float("-inf")
@@ -133,12 +133,12 @@ class Handover:
         self._handed_to = "", 0, float("-inf")
         self._is_leading = False
         # The latest time at which this leader's clock was right, and the latest at which the members' ledgers agreed.
-        self._clock_right_s = self._undisputed_s = now()
+        self._clock_right_s = self._undisputed_s = self._now()
 
     @property
     def is_pending(self) -> bool:
         """Return whether another node is about to take over, so that this node should accept no new requests."""
-        return now() < self._pending_until_s
+        return self._now() < self._pending_until_s
 
     def stop(self) -> None:
         if self._task is not None:
@@ -184,7 +184,7 @@ class Handover:
             return [name for name in names if name in level]
 
         # Pause writes. New entries would keep the successor's log behind, and then it could not win the election.
-        self._pending_until_s = now() + timeout_s
+        self._pending_until_s = self._now() + timeout_s
         try:
             async with asyncio.timeout(timeout_s):
                 # Wait until a successor has caught up. Stop waiting if no majority is connected, since none could win.
@@ -246,7 +246,7 @@ class Handover:
             return
         if not self._is_leading:
             self._is_leading = True
-            self._clock_right_s = self._undisputed_s = now()
+            self._clock_right_s = self._undisputed_s = self._now()
             self._healthy_since_s = max(self._healthy_since_s, self._clock_right_s)
             self._step_aside_policy.begin_term(self._clock_right_s)
             self._unfit, self._engine.timeouts.distance_us = [], 0
@@ -259,7 +259,7 @@ class Handover:
     def _hand_over_if_partial(self) -> None:
         """Hand over to a voter that has all history if this node lacks some, and so must refuse some requests."""
         engine, membership = self._engine, self._engine.membership
-        if not membership.history.is_partial or self.is_pending or now() < self._partial_next_s:
+        if not membership.history.is_partial or self.is_pending or self._now() < self._partial_next_s:
             return
         near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
         complete = [name for name in membership.history.complete_among(near) if membership.counts(name)]
@@ -268,16 +268,16 @@ class Handover:
             complete = [name for name in complete if self._is_fit(name)]
         returned, term, handed_s = self._handed_to
         # A leader that can apply nothing is worse than any other, even one that has handed back.
-        if engine.term > term and now() - handed_s < _RETURNED_S and not membership.history.is_holding_up_log:
+        if engine.term > term and self._now() - handed_s < _RETURNED_S and not membership.history.is_holding_up_log:
             complete = [name for name in complete if name != returned]
 
         async def note_successor() -> bool:
             level = self._successors(0)
-            self._handed_to = next(name for name in complete if name in level), engine.term, now()
+            self._handed_to = next(name for name in complete if name in level), engine.term, self._now()
             return True
 
         if complete:
-            self._partial_next_s = now() + _PARTIAL_EVERY_S
+            self._partial_next_s = self._now() + _PARTIAL_EVERY_S
             self._task = asyncio.create_task(self._to_preferred(complete, note_successor))
 
     def _is_fit(self, name: str) -> bool:
@@ -289,21 +289,21 @@ class Handover:
 
     def _hand_over_if_replaced(self) -> None:
         """Hand over if a spare is replacing this node, because a leader cannot remove its own vote."""
-        if self._engine.membership.is_spare and not self.is_pending and now() >= self._next_s:
-            self._next_s = now() + _CANNOT_SERVE_EVERY_S
+        if self._engine.membership.is_spare and not self.is_pending and self._now() >= self._next_s:
+            self._next_s = self._now() + _CANNOT_SERVE_EVERY_S
             self._task = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
 
     def _hand_over_if_clock_wrong(self) -> None:
         """Hand over to a node whose clock is right, if this node's clock is wrong."""
         clocks, options = self._engine.cross_checks.clocks, self._engine.options
         if not self._engine.is_ready or not clocks.is_off(options.name):
-            self._clock_right_s = now()
+            self._clock_right_s = self._now()
             return
-        if now() - self._clock_right_s < _WRONG_CLOCK_MIN_S:
+        if self._now() - self._clock_right_s < _WRONG_CLOCK_MIN_S:
             return
         right = [name for name in self._successors(0) if not clocks.is_off(name)]
         if self._ask("this machine's clock is wrong", right, _WRONG_CLOCK_EVERY_S):
-            self._pending_until_s = now() + options.election_timeout_min_s
+            self._pending_until_s = self._now() + options.election_timeout_min_s
 
     def _hand_over_if_disputed(self) -> None:
         """Rotate leadership while the members' ledgers differ and no majority agrees on one.
@@ -312,8 +312,8 @@ class Handover:
         """
         engine = self._engine
         if not engine.cross_checks.divergence.dispute:
-            self._undisputed_s = now()
-        elif now() - self._undisputed_s >= _DISPUTE_EVERY_S:
+            self._undisputed_s = self._now()
+        elif self._now() - self._undisputed_s >= _DISPUTE_EVERY_S:
             # Pick any voter with the whole log, even if uncommitted: a commit may need members that are still empty.
             connected = [name for name in engine.membership.other_voters if name in engine.state.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
@@ -331,7 +331,7 @@ class Handover:
         is_quiet = own.sent_bytes_s < BULK_BYTES_S
         if (round_trip_s := survey.round_trip_s(name)) < inf:
             engine.timeouts.pinged(round_trip_s, is_quiet=is_quiet)
-        better = self._step_aside_policy.successors(survey, now())
+        better = self._step_aside_policy.successors(survey, self._now())
         if not better or not engine.options.steps_aside or self.is_pending:
             return
         near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
@@ -354,7 +354,7 @@ class Handover:
             if may_be_saturated and await self._quiet_round_trip_s() < slow_s / 2:
                 return False
             logger.warning("this leader steps aside: %s", sickness)
-            self._step_aside_policy.stepped_aside(now())
+            self._step_aside_policy.stepped_aside(self._now())
             for listener in self.on_step_aside:
                 listener()
             return True
@@ -365,17 +365,17 @@ class Handover:
             # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
             timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
             if not await self.to_one_of(successors, timeout_s, may_go) and may_be_saturated:
-                self._step_aside_policy.was_busy(now())
+                self._step_aside_policy.was_busy(self._now())
 
     async def _quiet_round_trip_s(self) -> float:
         """Measure the round trip to a majority once no entries are in flight. Return 0 if leadership was lost."""
         engine, errors = self._engine, list[Exception | None]()
         connected = engine.replication.connected()
         await self._until(lambda: all(engine.match_index(peer) == engine.last_index for peer in connected))
-        begun_s = now()
+        begun_s = self._now()
         engine.request_read(errors.append)
         await self._until(lambda: bool(errors))
-        return 0.0 if errors[0] else now() - begun_s
+        return 0.0 if errors[0] else self._now() - begun_s
 
     def hand_over_if_not_preferred(self) -> None:
         """Hand over to a preferred leader once all voters have been connected and healthy for a while."""
@@ -387,9 +387,9 @@ class Handover:
         fit = [name for name in well if name in preferred and name not in self._unfit]
         fit = [name for name in fit if not engine.membership.history.is_known_partial(name)]
         if not is_calm or not fit:
-            self._healthy_since_s = max(self._healthy_since_s, now())
-        elif now() - self._healthy_since_s >= _HEALTHY_MIN_S:
-            self._healthy_since_s = now() + _PREFERRED_EVERY_S
+            self._healthy_since_s = max(self._healthy_since_s, self._now())
+        elif self._now() - self._healthy_since_s >= _HEALTHY_MIN_S:
+            self._healthy_since_s = self._now() + _PREFERRED_EVERY_S
             self._task = asyncio.create_task(self._to_preferred(fit))
 
     async def _to_preferred(
@@ -401,9 +401,9 @@ class Handover:
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:
         """Ask the next of `successors` to take over, at most once in `every_s`. Return whether one was asked."""
-        if not successors or now() < self._next_s:
+        if not successors or self._now() < self._next_s:
             return False
-        self._next_s = now() + every_s
+        self._next_s = self._now() + every_s
         self._asked = min((name for name in successors if name > self._asked), default=min(successors))
         logger.warning("%s, asking another node to lead node=%s", why, self._asked)
         self._engine.hand_over(self._asked)

@@ -8,7 +8,7 @@ entry whose history is in question.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 
 # From this command version on, snapshots name summaries of their history, and so nodes may run without all of it.
 PARTIAL_HISTORY_VERSION: Final = 6
@@ -20,7 +20,8 @@ class HistoryCopies:
 
     applied_index: Callable[[], int]
 
-    def __init__(self) -> None:
+    def __init__(self, now: Clock) -> None:
+        self._now = now
         self.is_partial = False
         # True while this node applies nothing, because the next committed entry needs history that it lacks.
         self.is_holding_up_log = False
@@ -36,7 +37,7 @@ class HistoryCopies:
     def note(self, peer: str, index: int | None) -> None:
         """Record a peer's report. `index` is None if its release makes none."""
         if index is not None:
-            self._reports[peer] = now(), index
+            self._reports[peer] = self._now(), index
 
     def forget(self, peer: str) -> None:
         """Discard a peer's report because it has connected again, perhaps with an empty disk."""
@@ -45,7 +46,7 @@ class HistoryCopies:
     def has_up_to(self, peer: str, index: int) -> bool:
         """Return whether the peer has recently reported all history up to the entry `index`."""
         at_s, reported = self._reports.get(peer, (0.0, 0))
-        return reported >= max(index, 1) and now() - at_s < _FRESH_S
+        return reported >= max(index, 1) and self._now() - at_s < _FRESH_S
 
     def complete_among(self, names: Iterable[str]) -> list[str]:
         """Return those of the named peers that have all the history which this node may lack."""

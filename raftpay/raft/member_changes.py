@@ -37,7 +37,6 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.pysyncobj_state import RaftState
 from raftpay.raft.replication import Replication
 from raftpay.raft.spares import SparePolicy
-from raftpay.raft.timing import now
 
 
 @dataclass(slots=True)
@@ -66,6 +65,7 @@ class MemberChanges:
     ) -> None:
         self._log, self._state, self._membership, self._replication = log, state, membership, replication
         self._append, self._spares = append, spares
+        self._now = state.now
         self._rounds: dict[str, CatchUpRound] = {}
 
     def begin_term(self) -> None:
@@ -177,13 +177,13 @@ class MemberChanges:
             # If the replaced voter cannot be demoted yet, continue with the replacements that an operator requested.
             return self._demoted(members, replaced[0]) or self._as_asked(members)
         return self._as_asked(members) or self._spares.look(
-            self._replication.followers, self._state.commit_index, now()
+            self._replication.followers, self._state.commit_index, self._now()
         )
 
     def _has_joined(self, name: str) -> bool:
         """Return whether a connected member may be recorded with its disk. That makes a new node count for the size."""
         is_new = is_joining(self._membership.members[name])
-        return not is_new or self._has_caught_up(name, self._log.journal.last_index, now())
+        return not is_new or self._has_caught_up(name, self._log.journal.last_index, self._now())
 
     def _demoted(self, members: Members, name: str) -> Members | None:
         """Return the configuration in which the replaced member `name` no longer votes, or None if that must wait.
@@ -222,7 +222,7 @@ class MemberChanges:
             name in membership.heard
             and not is_too_old
             and not self._would_hide_last_copy(name)
-            and self._has_caught_up(name, self._log.journal.last_index, now())
+            and self._has_caught_up(name, self._log.journal.last_index, self._now())
         )
 
     def _would_hide_last_copy(self, name: str) -> bool:

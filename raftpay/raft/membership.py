@@ -21,7 +21,7 @@ from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import AdaptiveTimeouts
+from raftpay.raft.timing import AdaptiveTimeouts, Clock
 
 _decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
 
@@ -66,16 +66,16 @@ class PeerWatermarks:
 class Membership:
     """Knows the cluster's current members, which of them are connected, and what counts as a majority."""
 
-    def __init__(self, options: RaftOptions, log: RaftLog) -> None:
+    def __init__(self, options: RaftOptions, log: RaftLog, now: Clock) -> None:
         self._options, self._log = options, log
         self._name = options.name
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
-        self.history = HistoryCopies()
+        self.history = HistoryCopies(now)
         self.hellos: dict[str, Hello] = {}
         # The peers that have an open connection to this node.
         self.heard: set[str] = set()
-        self._seen = -1
+        self._seen = log.configurations.generation
         # The other voters whose hello shows the data directory that the configuration names. Only they are counted.
         self._counted: frozenset[str] = frozenset()
         self._counts_self = False
@@ -84,6 +84,7 @@ class Membership:
         self.copies_min = 1
         # The newest command version that every member can apply now, and the highest in any configuration in the log.
         self.command_version = self._reached_version = 0
+        self.recount()
 
     # ---- the configuration
 
@@ -125,8 +126,8 @@ class Membership:
         known = {name: self._options.peers.get(name, peer) for name, peer in found.items()} or self._options.peers
         return {name: address for name, address in known.items() if name != self._name}
 
-    def has_changed(self) -> bool:
-        """Return whether the configuration has changed since the last call, and recount the voters if so."""
+    def adopt_change(self) -> bool:
+        """Recount the voters if the configuration has changed since the last call, and return whether it has."""
         if self._seen == self._log.configurations.generation:
             return False
         self._seen = self._log.configurations.generation

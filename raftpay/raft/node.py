@@ -35,7 +35,7 @@ from raftpay.raft.options import RaftOptions
 from raftpay.raft.read_index import PendingReads
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import EntryConsumer, SnapshotOptions, SnapshotParts
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 from raftpay.raft.transport import PeerEvents, PeerNetwork, PeerTransport, version_problem
 from raftpay.storage.fsync import SyncThread
 from raftpay.storage.hard_state import HardStateFile
@@ -67,6 +67,7 @@ class RaftParts:
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     syncs: FsyncRunnerFactory = SyncThread
     rng: random.Random = field(default_factory=random.Random)
+    now: Clock = time.monotonic
     clock_ns: Callable[[], int] = time.time_ns
     cpu_s: Callable[[], float] = time.process_time
 
@@ -90,6 +91,7 @@ class RaftNode:
         assert snapshots is not None or journal.first_index == 1
         self.options, self._journal = options, journal
         self._parts = parts or RaftParts()
+        self._now = self._parts.now
         # Each of these is called on the event loop with the new role: "leader", "follower" or "candidate".
         self.on_role_change: list[Callable[[str], None]] = []
         self._loop = asyncio.get_running_loop()
@@ -100,6 +102,7 @@ class RaftNode:
             journal,
             None if snapshots is None else snapshots.store.disk,
             SnapshotOptions() if snapshots is None else snapshots.options,
+            self._now,
             self._transport.send,
             lambda: [peer.name for peer in self.peers() if peer.is_connected],
             lambda peer: peer in self._engine.state.reached,
@@ -108,6 +111,7 @@ class RaftNode:
         self._engine = Engine(
             options,
             RaftLog(journal, hard_state, None if snapshots is None else snapshots.store.newest),
+            now=self._now,
             apply=machine.apply,
             prepare=machine.prepare,
             send=self._transport.send,
@@ -124,6 +128,7 @@ class RaftNode:
         step_aside_policy = StepAsidePolicy(options.name, options.step_aside_s)
         self.health = HealthMonitor(
             options.heartbeat_s / 4,
+            now=self._now,
             cpu_s=self._parts.cpu_s,
             sent_bytes=lambda: self._transport.sent_bytes,
             pinged=self._pinged,
@@ -491,7 +496,7 @@ class RaftNode:
             async with asyncio.timeout(timeout_s):
                 await self._driver.until(lambda: not snapshots.is_writing)
                 snapshots.is_wanted = True
-                await self._driver.until(lambda: not (snapshots.is_writing or snapshots.is_due(now())))
+                await self._driver.until(lambda: not (snapshots.is_writing or snapshots.is_due(self._now())))
 
     def _successors(self, lacking_max: int) -> list[str]:
         """Return the connected voters within `lacking_max` entries of our log's end, or [] if more are uncommitted."""
@@ -521,7 +526,7 @@ class RaftNode:
             self._driver.call(self.health.received, peer, message)
         else:
             if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
-                self.health.round_trips[peer].add(now() - message.sent_us / 1e6)
+                self.health.round_trips[peer].add(self._now() - message.sent_us / 1e6)
             self._driver.call(self._engine.receive, peer, message)
 
     def _leads_in(self, term: int) -> bool:

@@ -24,7 +24,7 @@ from typing import Final
 from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.host import RaftHost
 from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 
 PING_EVERY_S: Final = 0.25
 PINGS_PER_SECOND: Final = 4
@@ -69,6 +69,7 @@ class HealthMonitor:
         self,
         tick_s: float,
         *,
+        now: Clock,
         cpu_s: Callable[[], float],
         sent_bytes: Callable[[], int],
         pinged: Callable[[], list[str]],
@@ -76,6 +77,7 @@ class HealthMonitor:
         asides: Callable[[float], tuple[float | None, bool]],
         history: HistoryCopies,
     ) -> None:
+        self._now = now
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
         self._pinged, self._send, self._asides = pinged, send, asides
         self.history = history
@@ -96,7 +98,7 @@ class HealthMonitor:
 
     def start(self, host: RaftHost) -> None:
         self._host = host
-        self._ticked_s, self._used_s = now(), self._cpu_s()
+        self._ticked_s, self._used_s = self._now(), self._cpu_s()
         self._ping_due_s = self._ticked_s + PING_EVERY_S
         self._begin_second()
 
@@ -107,7 +109,7 @@ class HealthMonitor:
     @property
     def peers(self) -> dict[str, HealthStats]:
         """Return the health statistics of the peers that have reported recently."""
-        horizon_s = now() - FRESH_S
+        horizon_s = self._now() - FRESH_S
         return {peer: health for peer, (at_s, health) in self._reported.items() if at_s > horizon_s}
 
     @property
@@ -117,7 +119,7 @@ class HealthMonitor:
         return [peer for peer in self._pinged() if peer not in known]
 
     def tick(self) -> None:
-        now_s, used_s = now(), self._cpu_s()
+        now_s, used_s = self._now(), self._cpu_s()
         late_s = max(0.0, now_s - self._ticked_s - self._tick_s)
         self.loop_delays.add(late_s)
         if late_s > TIMER_S:
@@ -129,12 +131,12 @@ class HealthMonitor:
         self._ping_count += 1
         if self._ping_count % PINGS_PER_SECOND == 0:
             self._end_second()
-        ping = Ping(int(now() * 1e6), self.own, self.history.own_index)
+        ping = Ping(int(self._now() * 1e6), self.own, self.history.own_index)
         for peer in self._pinged():
             self._send(peer, ping)
 
     def received(self, peer: str, message: Ping | Pong) -> None:
-        now_s = now()
+        now_s = self._now()
         if isinstance(message, Ping):
             self._send(peer, Pong(message.sent_us))
             self._reported[peer] = now_s, message.health

@@ -7,7 +7,6 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.pysyncobj_state import LEADER, RaftState
 from raftpay.raft.replication import Replication
 from raftpay.raft.snapshots import Snapshotter
-from raftpay.raft.timing import now
 
 _LOOK_S: Final = 0.1
 # A follower counts as catching up if an entry is still unapplied this long after the follower learned of its commit.
@@ -30,6 +29,7 @@ class ProgressWatch:
     ) -> None:
         self._events, self._state, self._membership = events, state, membership
         self._replication, self._snapshots = replication, snapshots
+        self._now = state.now
         self._looked_s = float("-inf")
         # For each peer: (whether it is connected, the time at which that last changed).
         self._connections: dict[str, tuple[bool, float]] = {}
@@ -43,7 +43,7 @@ class ProgressWatch:
         self._progress_due_s = 0.0
 
     def tick(self, leader_commit_index: int | None) -> None:
-        if not self._events.is_on or (now_s := now()) < self._looked_s + _LOOK_S:
+        if not self._events.is_on or (now_s := self._now()) < self._looked_s + _LOOK_S:
             return
         self._looked_s = now_s
         self._look_at_peers(now_s)
@@ -56,7 +56,7 @@ class ProgressWatch:
         """Start logging a catch-up at a leader's first heartbeat, because `tick` could miss a short one."""
         if not self._events.is_on:
             return
-        self._goal, self._goal_s = commit_index, now()
+        self._goal, self._goal_s = commit_index, self._now()
         if commit_index > last_index and self._catch_up_s is None:
             self._catch_up_s = self._goal_s
             self._log_progress(commit_index, self._goal_s)

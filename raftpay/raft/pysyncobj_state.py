@@ -10,6 +10,7 @@ PySyncObj 0.3.17.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ from raftpay.errors import EngineStoppedError
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import Outgoing, RequestVote, Vote
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 
 PYSYNCOBJ_VERSION: Final = "0.3.17"
 
@@ -125,7 +126,8 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     `on_role` is called during every change of role, before PySyncObj acts in the new role.
     """
 
-    def __init__(self, options: RaftOptions, log: RaftLog, on_role: Callable[[int], None]) -> None:
+    def __init__(self, options: RaftOptions, log: RaftLog, now: Clock, on_role: Callable[[int], None]) -> None:
+        self.now = now
         self._log, self._nodes = log, dict[str, Node]()
         # The peers to which this node has an open connection.
         self.reached: set[str] = set()
@@ -133,7 +135,9 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self._sent = _Sent(self)
         others = [self._node(name) for name in sorted(options.peers) if name != options.name]
         conf = _configuration(options, log, on_role)
-        super().__init__(self._node(options.name), others, conf, nodeClass=Node, transport=self._sent)
+        self._call(
+            partial(super().__init__, nodeClass=Node, transport=self._sent), self._node(options.name), others, conf
+        )
         # Turn off socket polling. PySyncObj owns no sockets here, and the system call would be a third of each tick.
         self._poller = _NoPoller()
 
@@ -172,14 +176,14 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         """
         self._may_campaign = True
         try:
-            self.doTick(0.0)
+            self._call(self.doTick, 0.0)
         finally:
             self._may_campaign = False
         return self._sent.take()
 
     def lead(self) -> None:
         """Become the leader after winning the election. Raises DiskFullError if the no-op cannot be appended."""
-        self._SyncObj__onBecomeLeader()
+        self._call(self._SyncObj__onBecomeLeader)
 
     def lead_alone(self) -> None:
         """Elect the only voter in the next term. Raises DiskFullError if the term or the no-op cannot be saved."""
@@ -219,7 +223,15 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self.forget_leader()
 
     def _tell(self, peer: str, **message: object) -> None:
-        self._SyncObj__onMessageReceived(self._node(peer), message)
+        self._call(self._SyncObj__onMessageReceived, self._node(peer), message)
+
+    def _call(self, method: Callable[..., object], *args: object) -> None:
+        """Call a method of PySyncObj with this node's clock, in place of the global one that it reads."""
+        other, syncobj.monotonicTime = syncobj.monotonicTime, self.now
+        try:
+            method(*args)
+        finally:
+            syncobj.monotonicTime = other
 
     # ---- leadership -------------------------------------------------------------------------------------------------
 
@@ -228,21 +240,21 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self._SyncObj__conf.leaderFallbackTimeout = fallback_timeout_s
         # Skip the tick if this is the only voter: PySyncObj would then commit entries that are not fsynced yet.
         if self._SyncObj__otherNodes:
-            self.doTick(0.0)
+            self._call(self.doTick, 0.0)
 
     def set_other_voters(self, names: Iterable[str]) -> None:
         """Set the peers that PySyncObj asks for votes, and whose silence makes a leader step down."""
         nodes = {self._node(name) for name in names}
         heard: dict[Node, float] = self._SyncObj__lastResponseTime
         for node in nodes - heard.keys():
-            heard[node] = now()
+            heard[node] = self.now()
         # Keep PySyncObj from committing, by setting every voter's match index to 0. The engine commits instead.
         self._SyncObj__raftMatchIndex = dict.fromkeys(nodes, 0)
         self._SyncObj__otherNodes = nodes
 
     def heard(self, peer: str) -> None:
         """Record that a follower has just replied to this leader."""
-        self._SyncObj__lastResponseTime[self._node(peer)] = now()
+        self._SyncObj__lastResponseTime[self._node(peer)] = self.now()
 
     def heard_since(self, horizon_s: float) -> list[str]:
         """Return the peers that have replied to this leader after the time `horizon_s`."""

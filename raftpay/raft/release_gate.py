@@ -11,7 +11,6 @@ reads, events and snapshots all come from applied entries, so none of them can r
 
 from raftpay.raft.host import RaftHost
 from raftpay.raft.pysyncobj_state import RaftState
-from raftpay.raft.timing import now
 
 
 class ReleaseGate:
@@ -21,6 +20,7 @@ class ReleaseGate:
 
     def __init__(self, state: RaftState) -> None:
         self._state = state
+        self._now = state.now
         # Since this node became leader, the synchronous backup has confirmed the entries up to this index.
         self.released_index = 0
         # Some node is known to have applied the entries up to this index.
@@ -43,7 +43,7 @@ class ReleaseGate:
             self.passed_index = index
             return True
         if index != self._held_index:
-            self._held_index, self._held_since_s = index, now()
+            self._held_index, self._held_since_s = index, self._now()
         self._host.request_release()
         return False
 
@@ -73,7 +73,7 @@ class ReleaseGate:
     def held_s(self) -> float:
         """Return how long the next entry has waited for the synchronous backup, or 0 if it is not waiting."""
         is_held = self._held_index == self._state.applied_index + 1 and self.is_holding
-        return now() - self._held_since_s if is_held else 0.0
+        return self._now() - self._held_since_s if is_held else 0.0
 
     @property
     def was_used(self) -> bool:

@@ -16,7 +16,6 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderCrossCheck, LogEntry, Outgoing
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.pysyncobj_state import RaftState
-from raftpay.raft.timing import now
 from raftpay.storage.journal import Journal
 
 
@@ -26,6 +25,8 @@ class FollowerProgress:
 
     # The index of the next entry to send. It is always above `match_index`.
     next_index: int
+    # When the follower last answered a heartbeat, or else when this leader started tracking it.
+    heard_s: float
     # The follower's log is fsynced and equal to ours up to this index. It starts at 1, because all logs share entry 1.
     # It decreases only if the follower reports a shorter log.
     match_index: int = 1
@@ -38,8 +39,6 @@ class FollowerProgress:
     in_flight_bytes: int = 0
     # The highest heartbeat round that the follower has answered in this term. Reads wait for it (Raft thesis 6.4).
     confirmed_round: int = 0
-    # When the follower last answered a heartbeat, or else when this leader started tracking it.
-    heard_s: float = field(default_factory=now)
 
     def reset_connection(self) -> None:
         """Go back to probing after a reconnect, because the messages in flight may be lost."""
@@ -103,6 +102,7 @@ class Replication:
 
     def __init__(self, options: RaftOptions, log: RaftLog, state: RaftState, membership: Membership) -> None:
         self._options, self._log, self._state, self._membership = options, log, state, membership
+        self._now = state.now
         # The progress of every other member, including learners. It is empty unless this node leads.
         self.followers: dict[str, FollowerProgress] = {}
         # The heartbeat round, which is incremented to confirm leadership for reads (Raft thesis 6.4).
@@ -126,7 +126,7 @@ class Replication:
         self.followers = known | {peer: self._unknown() for peer in others if peer not in known}
 
     def _unknown(self) -> FollowerProgress:
-        return FollowerProgress(next_index=self._log.journal.last_index + 1)
+        return FollowerProgress(next_index=self._log.journal.last_index + 1, heard_s=self._now())
 
     def met(self, hello: Hello, *, is_replaced: bool) -> None:
         """Lower a follower's progress if its hello shows a shorter log or a replaced disk."""
@@ -153,7 +153,7 @@ class Replication:
         membership = self._membership
         if not membership.needs_learners:
             return []  # Without a majority of the voters, this node does not stay the leader.
-        horizon_s = now() - 2 * membership.timeouts.election_timeout_max_s
+        horizon_s = self._now() - 2 * membership.timeouts.election_timeout_max_s
         unable = [
             peer
             for peer, progress in self.followers.items()
@@ -187,7 +187,7 @@ class Replication:
         return [peer for peer in self.followers if peer in self._state.reached]
 
     def heartbeat(self, note: LeaderCrossCheck) -> Heartbeat:
-        state, sent_us = self._state, int(now() * 1e6)
+        state, sent_us = self._state, int(self._now() * 1e6)
         held_index = min(state.commit_index, self._log.journal.synced_index)
         round_trip_us = self._membership.timeouts.round_trip_us
         return Heartbeat(state.term, state.commit_index, self.round, sent_us, note, round_trip_us, held_index)

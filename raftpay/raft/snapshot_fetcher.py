@@ -20,7 +20,6 @@ from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.file_transfer import Download, FileTransfers, write_chunk
 from raftpay.raft.messages import FileDamaged, SnapshotOffer
 from raftpay.raft.state_machine import RETRY_S, StateMachine
-from raftpay.raft.timing import now
 from raftpay.storage.background import Steps, StepsDone
 from raftpay.storage.journal_format import without_advice
 from raftpay.storage.snapshots import (
@@ -98,12 +97,16 @@ class SnapshotFetcher:
     @property
     def is_out_of_space(self) -> bool:
         """Return whether a download recently found the disk full, so that this node cannot catch up."""
-        return now() < self.full_until_s
+        return self.files.now() < self.full_until_s
 
     def offered(self, leader: str, offer: SnapshotOffer) -> None:
         """Start fetching a snapshot that the leader offers, unless that download is already in progress."""
         digest, again_s = self.rejected
-        if self.is_reading or now() < self.not_before_s or (offer.digest == digest and now() < again_s):
+        if (
+            self.is_reading
+            or self.files.now() < self.not_before_s
+            or (offer.digest == digest and self.files.now() < again_s)
+        ):
             return
         if self.offer is not None:
             if (self.leader, self.offer.digest) == (leader, offer.digest):
@@ -175,7 +178,7 @@ class SnapshotFetcher:
             else:
                 self._given_up(file)
         if not self.downloads and self.offer is not None:
-            if now() < self.not_before_s:
+            if self.files.now() < self.not_before_s:
                 self.offer = None  # A download failed, so start over with a later offer.
             else:
                 self._read()
@@ -190,7 +193,7 @@ class SnapshotFetcher:
             return
         logger.warning("file not fetched, will retry file=%s", file.name)
         self.damaged.pop(file.name, None)
-        self.not_before_s = now() + RETRY_S
+        self.not_before_s = self.files.now() + RETRY_S
 
     def _arrived(self, file: StateFile, peer: str) -> None:
         """Verify a downloaded history file and add it to the archive, while other downloads continue."""
@@ -215,7 +218,7 @@ class SnapshotFetcher:
 
     def _note_disk_full(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
-        self.not_before_s, self.full_until_s = now() + RETRY_S, now() + 2 * RETRY_S
+        self.not_before_s, self.full_until_s = self.files.now() + RETRY_S, self.files.now() + 2 * RETRY_S
 
     def _abandon_until_space(self, error: DiskFullError) -> None:
         self._note_disk_full(error)
@@ -238,7 +241,7 @@ class SnapshotFetcher:
                 if written.info is not None:
                     # The file is intact but its ledger is invalid. Reject only this snapshot, not other leaders'
                     # offers: the cluster may need this node to form a majority.
-                    self.rejected = offer.digest, now() + RETRY_S
+                    self.rejected = offer.digest, self.files.now() + RETRY_S
                 else:
                     self.files.send(self.leader, FileDamaged(snapshot_name(offer.index, offer.snapshot_term)))
                 self.abandon()

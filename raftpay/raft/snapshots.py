@@ -16,7 +16,7 @@ from raftpay.raft.file_transfer import FileTransfers
 from raftpay.raft.messages import SnapshotOffer
 from raftpay.raft.snapshot_fetcher import Install, SnapshotFetcher
 from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts, StateSnapshot
-from raftpay.raft.timing import now
+from raftpay.raft.timing import Clock
 from raftpay.storage.background import Steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.journal_format import cluster_hash, without_advice
@@ -30,6 +30,7 @@ class Compaction:
     journal: Journal
     store: SnapshotStore
     options: SnapshotOptions
+    now: Clock
     # The snapshot that followers are fetching. It is kept, together with the log after it.
     pinned: SnapshotInfo | None = None
     # When the pinned snapshot was last offered to a follower.
@@ -49,7 +50,7 @@ class Compaction:
         """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet."""
         info = self.pinned or self.store.newest
         if info is not None and info.index >= self.journal.first_index - 1:
-            self.pinned, self.offered_s = info, now()
+            self.pinned, self.offered_s = info, self.now()
             send(peer, SnapshotOffer(term, info.index, info.term, info.size_bytes, info.digest))
 
     def compact(self) -> None:
@@ -92,9 +93,10 @@ class Snapshotter:
         cluster_id: str,
     ) -> None:
         self.store, self.options = parts.store, parts.options
+        self._now = files.now
         self._machine, self._run = parts.machine, parts.background.run
         self._members, self._cluster = members, cluster_hash(cluster_id)
-        self.compaction = Compaction(files.journal, parts.store, parts.options)
+        self.compaction = Compaction(files.journal, parts.store, parts.options, files.now)
         self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install, is_voter)
         files.on_damaged.append(self.doubt)
         self.is_writing = False
@@ -184,7 +186,7 @@ class Snapshotter:
             if isinstance(error, DiskFullError):
                 self.store.is_sweep_due = True
                 self._retry_bytes = length + self.options.log_bytes_max // 10
-                self.not_before_s = now() + RETRY_S
+                self.not_before_s = self._now() + RETRY_S
                 logger.warning("no disk space for a snapshot, will retry error=%s", error)
                 return
             if error is not None:

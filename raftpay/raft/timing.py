@@ -1,6 +1,4 @@
-"""The Raft engine's clock, and the election and heartbeat times, which adapt to the network's round trip.
-
-The simulator replaces the clock, so that a run can be repeated from its seed.
+"""The election and heartbeat times, which adapt to the network's round trip.
 
 An election takes two round trips, and must end before the next node campaigns. On fast links the configured times allow
 that. On slow links they are all scaled up, until the election timeout is `election_round_trips_min` round trips. The
@@ -8,34 +6,13 @@ leader measures how long a majority takes to answer. It sends that time with eac
 same timeouts.
 """
 
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
-
-from pysyncobj import syncobj
 
 from raftpay.raft.options import RaftOptions
 
-# Replace PySyncObj's clock with the faster `time.monotonic`, because it is read many times for each message.
-syncobj.monotonicTime = time.monotonic
-
-
-def now() -> float:
-    """Return the engine's monotonic time in seconds. PySyncObj reads the same clock, so a simulation replaces both."""
-    now_s: float = syncobj.monotonicTime()
-    return now_s
-
-
-@contextmanager
-def clock_replaced(clock: Callable[[], float]) -> Iterator[None]:
-    """Replace the clock of every Raft engine in this process, including PySyncObj's, within the context."""
-    real, syncobj.monotonicTime = syncobj.monotonicTime, clock
-    try:
-        yield
-    finally:
-        syncobj.monotonicTime = real
-
+# Returns the monotonic time in seconds. This package reads no other, except the wall clock in cross_checks.py.
+Clock = Callable[[], float]
 
 # A round trip estimate drops at once, but rises by at most this factor per heartbeat, since a slow reply may only have
 # been queued. At twenty heartbeats a second, the estimate can double in 17 seconds.

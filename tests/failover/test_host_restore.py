@@ -21,7 +21,7 @@ from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
-from tests.raft.engine_group import Lab, simulated_clock
+from tests.raft.engine_group import Clock, Lab
 from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, node
 
 
@@ -114,41 +114,41 @@ def with_one_voter(lab: Lab) -> Lab:
 
 
 def test_the_only_voter_leads_once_it_meets_another_node_and_then_shares_the_vote() -> None:
-    with simulated_clock() as clock:
-        lab = with_one_voter(Lab(clock, is_bootstrapped=False))
-        for names in (["n2", "n3"], ["n1"]):
-            for name in names:
-                lab.start(name)
-            lab.connect_all()
-            lab.run_s(3.0)
-            assert lab.leader() is None
-            for name in names:
-                lab.kill(name)
-
-        for name in lab.names:
+    clock = Clock()
+    lab = with_one_voter(Lab(clock, is_bootstrapped=False))
+    for names in (["n2", "n3"], ["n1"]):
+        for name in names:
             lab.start(name)
         lab.connect_all()
         lab.run_s(3.0)
+        assert lab.leader() is None
+        for name in names:
+            lab.kill(name)
 
-        assert voters(lab.members["n3"].engine.membership.members) == lab.names
+    for name in lab.names:
+        lab.start(name)
+    lab.connect_all()
+    lab.run_s(3.0)
+
+    assert voters(lab.members["n3"].engine.membership.members) == lab.names
 
 
 def test_the_only_voter_leads_again_after_losing_an_entry_that_it_had_sent() -> None:
-    with simulated_clock() as clock:
-        lab = with_one_voter(Lab(clock, is_bootstrapped=False))
-        for name in ("n1", "n2"):
-            lab.start(name)
-        lab.connect_all()
-        lab.sync("n1")
-        while lab.members["n2"].journal.last_index == 1:
-            clock.now_s += 0.02
-            lab.tick("n1")
-            lab.settle_pair("n1", "n2")
-        lab.members["n1"].journal.truncate_from(2)
-        lab.kill("n1")
+    clock = Clock()
+    lab = with_one_voter(Lab(clock, is_bootstrapped=False))
+    for name in ("n1", "n2"):
+        lab.start(name)
+    lab.connect_all()
+    lab.sync("n1")
+    while lab.members["n2"].journal.last_index == 1:
+        clock.now_s += 0.02
+        lab.tick("n1")
+        lab.settle_pair("n1", "n2")
+    lab.members["n1"].journal.truncate_from(2)
+    lab.kill("n1")
 
-        lab.start("n1")
-        lab.connect_all()
-        lab.run_s(3.0)
+    lab.start("n1")
+    lab.connect_all()
+    lab.run_s(3.0)
 
-        assert voters(lab.members["n2"].engine.membership.members) == ["n1", "n2"]
+    assert voters(lab.members["n2"].engine.membership.members) == ["n1", "n2"]

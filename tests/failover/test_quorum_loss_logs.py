@@ -8,7 +8,7 @@ from raftpay.failover.quorum_loss import best_log
 from raftpay.raft.log import RaftLog
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
-from tests.raft.engine_group import CLUSTER, Lab, simulated_clock
+from tests.raft.engine_group import CLUSTER, Clock, Lab
 from tests.raft.test_engine_random import run
 
 
@@ -28,21 +28,21 @@ def proven(lab: Lab) -> list[list[Entry]]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_what_a_minority_of_disks_proves_to_be_committed_stays_in_the_log(seed: int) -> None:
-    with simulated_clock() as clock:
-        lab = Lab(clock, size=5 if seed % 2 else 3, seed=seed)
-        lab.elect("n1")
-        run(lab)
-        for name in list(lab.members):
-            lab.kill(name, power_loss=lab.random.random() < 0.5)
+    clock = Clock()
+    lab = Lab(clock, size=5 if seed % 2 else 3, seed=seed)
+    lab.elect("n1")
+    run(lab)
+    for name in list(lab.members):
+        lab.kill(name, power_loss=lab.random.random() < 0.5)
 
-        found = proven(lab)
+    found = proven(lab)
 
-        for name in lab.names:
-            lab.start(name)
-        lab.connect_all()
-        lab.run_s(5)
-        leader = lab.leader()
-        assert leader is not None
-        journal = lab.members[leader].journal
-        for entries in found:
-            assert entries == [journal.entry(entry.index) for entry in entries]
+    for name in lab.names:
+        lab.start(name)
+    lab.connect_all()
+    lab.run_s(5)
+    leader = lab.leader()
+    assert leader is not None
+    journal = lab.members[leader].journal
+    for entries in found:
+        assert entries == [journal.entry(entry.index) for entry in entries]

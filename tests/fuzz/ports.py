@@ -23,7 +23,6 @@ from raftpay.lab.sim.sockets import ConnectedLoop
 from raftpay.protocol import NewAccess, Role
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, decode, encode
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import clock_replaced
 from raftpay.raft.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
 from raftpay.server.callers import UNAUTHENTICATED, token_hash
 from raftpay.server.rpc_server import LOG_IN_BYTES_MAX, RpcServer
@@ -125,7 +124,6 @@ class Ports:
 
         self._simulation = Simulation(SimPlan(1, requests=1, kinds=()), links={})
         self._opened = contextlib.ExitStack()
-        self._opened.enter_context(clock_replaced(self._simulation.schedule.engine_clock))
         self._opened.callback(self._simulation.close)
         self._simulation.begin()
         self._run(5.0)

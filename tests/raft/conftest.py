@@ -1,16 +1,13 @@
 """What the tests of the rules share: a group of real engines on a simulated clock."""
 
-from collections.abc import Iterator
-
 import pytest
 
-from tests.raft.engine_group import Clock, Lab, simulated_clock
+from tests.raft.engine_group import Clock, Lab
 
 
 @pytest.fixture
-def clock() -> Iterator[Clock]:
-    with simulated_clock() as clock:
-        yield clock
+def clock() -> Clock:
+    return Clock()
 
 
 @pytest.fixture

@@ -9,12 +9,10 @@ tests deliver, hold back or drop single Raft messages to reach an exact interlea
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 
 import msgspec
-from pysyncobj import syncobj
 
 from raftpay.errors import StorageError
 from raftpay.lab.sim.disk import SimDisk
@@ -36,23 +34,16 @@ CLUSTER = "lab"
 
 
 class Clock:
-    """Simulated seconds; both the engine and PySyncObj read it."""
+    """Simulated seconds."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
+        # This much time passes at each reading.
+        self.step_s = 0.0
 
     def __call__(self) -> float:
+        self.now_s += self.step_s
         return self.now_s
-
-
-@contextmanager
-def simulated_clock() -> Iterator[Clock]:
-    clock, real = Clock(), syncobj.monotonicTime
-    syncobj.monotonicTime = clock
-    try:
-        yield clock
-    finally:
-        syncobj.monotonicTime = real
 
 
 @dataclass
@@ -254,6 +245,7 @@ class Lab:
             journal,
             disk,
             self.snapshot_options or SnapshotOptions(),
+            self.clock,
             lambda peer, message: self._send(name, peer, message),
             lambda: [peer for peer in self.names if (name, peer) in self.links],
         )
@@ -261,6 +253,7 @@ class Lab:
         engine = Engine(
             options,
             RaftLog(journal, hard_state, None if snapshots is None else snapshots.store.newest),
+            now=self.clock,
             apply=apply,
             send=lambda peer, message: self._send(name, peer, message),
             on_role=on_role,

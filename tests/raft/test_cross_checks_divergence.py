@@ -1,7 +1,5 @@
 """How members notice that one of them has another ledger (raftpay/raft/cross_checks.py)."""
 
-from collections.abc import Iterator
-
 import pytest
 
 from raftpay.errors import DivergedLedgerError
@@ -9,21 +7,20 @@ from raftpay.raft.cross_checks import DivergenceDetector
 from raftpay.raft.handover import Handover
 from raftpay.raft.messages import TimeoutNow
 from raftpay.raft.node_health import StepAsidePolicy
-from tests.raft.engine_group import FREQUENT, Clock, Lab, simulated_clock
+from tests.raft.engine_group import FREQUENT, Clock, Lab
 
 
 @pytest.fixture
-def clock() -> Iterator[Clock]:
-    with simulated_clock() as clock:
-        yield clock
+def clock() -> Clock:
+    return Clock()
 
 
 class Group:
     """Three members, of which n1 leads."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
         self.members = {
-            name: DivergenceDetector(name, lambda names: len(list(names)) >= 2) for name in ("n1", "n2", "n3")
+            name: DivergenceDetector(name, lambda names: len(list(names)) >= 2, clock) for name in ("n1", "n2", "n3")
         }
 
     def sample(self, index: int, **digests: int) -> None:
@@ -46,7 +43,7 @@ class Group:
 
 @pytest.fixture
 def group(clock: Clock) -> Group:
-    return Group()
+    return Group(clock)
 
 
 def test_members_with_the_same_ledger_go_on(group: Group, clock: Clock) -> None:

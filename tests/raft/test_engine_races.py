@@ -1,7 +1,6 @@
 """Events in an unlucky order, on real engines: between two looks at the clock, two lives of a node, two connections."""
 
 import pytest
-from pysyncobj import syncobj
 
 from raftpay.errors import NotLeaderError
 from raftpay.lab.sim.disk import SimDelays
@@ -86,21 +85,18 @@ def test_a_query_that_a_leader_between_two_connections_could_not_answer_is_not_l
     assert lab.members["n2"].engine.leader == "n1"
 
 
-def test_a_deadline_that_passes_within_a_tick_does_not_spare_the_pre_vote(lab: Lab, clock: Clock) -> None:
+def test_a_deadline_that_passes_within_a_tick_does_not_spare_the_pre_vote() -> None:
     """S16: stock looks at the clock itself, a moment after us. A node stopped in between looks much later."""
+    clock = Clock()
+    lab = Lab(clock)
     lab.elect("n1")
     engine = lab.members["n2"].engine
     lab.disconnect("n1", "n2")
-    term, start_s = engine.term, engine.elections.deadline_s - 1.0
+    term = engine.term
 
-    def a_second_at_each_look() -> float:
-        nonlocal start_s
-        start_s += 0.75
-        return start_s
-
-    syncobj.monotonicTime = a_second_at_each_look
+    clock.now_s = engine.elections.deadline_s - 1.0
+    clock.step_s = 0.75
     engine.tick()
-    syncobj.monotonicTime = clock
 
     assert (engine.role, engine.term) == (FOLLOWER, term)
 

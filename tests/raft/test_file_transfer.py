@@ -6,7 +6,6 @@ from raftpay.lab.sim.disk import SimDisk
 from raftpay.raft.file_transfer import TIMEOUT_S, FileTransfers, entry_name
 from raftpay.raft.messages import FileChunk, FileFetch, Message
 from raftpay.raft.state_machine import SnapshotOptions
-from raftpay.raft.timing import clock_replaced
 from raftpay.storage.journal import Journal, JournalOptions
 
 NAME = "archive/1.parquet"
@@ -28,7 +27,12 @@ class Peers:
         options = SnapshotOptions(chunk_bytes=100, rate_bytes_s=rate_bytes_s)
         others = [other for other in self.disks if other != name]
         return FileTransfers(
-            journal, disk, options, lambda peer, message: self.sent.append((name, peer, message)), lambda: others
+            journal,
+            disk,
+            options,
+            lambda: self.now_s,
+            lambda peer, message: self.sent.append((name, peer, message)),
+            lambda: others,
         )
 
     def give(self, name: str, content: bytes = CONTENT) -> None:
@@ -54,14 +58,13 @@ class Peers:
 def test_a_peer_that_has_none_or_is_silent_is_passed_over() -> None:
     peers = Peers("n1", "n2", "n3", "n4")
     peers.give("n4")
-    with clock_replaced(lambda: peers.now_s):
-        data, givers = peers.fetch("n1")
-        peers.deliver(silent="n3")
-        assert givers == []
+    data, givers = peers.fetch("n1")
+    peers.deliver(silent="n3")
+    assert givers == []
 
-        peers.now_s += TIMEOUT_S + 1
-        peers.files["n1"].tick()
-        peers.deliver(silent="n3")
+    peers.now_s += TIMEOUT_S + 1
+    peers.files["n1"].tick()
+    peers.deliver(silent="n3")
 
     assert (bytes(data), givers) == (CONTENT, ["n4"])
 
@@ -72,25 +75,23 @@ def test_a_request_waits_for_the_way_back_unless_it_has_been_given_up(late_s: fl
     peers, reached = Peers("n1", "n2"), set[str]()
     peers.give("n2")
     peers.files["n2"].is_reached = reached.__contains__
-    with clock_replaced(lambda: peers.now_s):
-        _, givers = peers.fetch("n1")
-        peers.deliver()
-        peers.files["n2"].reconnected("n1")  # The other way.
-        assert (peers.sent, givers) == ([], [])
+    _, givers = peers.fetch("n1")
+    peers.deliver()
+    peers.files["n2"].reconnected("n1")  # The other way.
+    assert (peers.sent, givers) == ([], [])
 
-        peers.now_s += late_s
-        reached.add("n1")
-        peers.files["n2"].reconnected("n1")
-        peers.deliver()
+    peers.now_s += late_s
+    reached.add("n1")
+    peers.files["n2"].reconnected("n1")
+    peers.deliver()
 
     assert givers == expected
 
 
 def test_what_nobody_has_is_said_to_be_nowhere() -> None:
     peers = Peers("n1", "n2")
-    with clock_replaced(lambda: peers.now_s):
-        _, givers = peers.fetch("n1", entry_name(7, 1))
-        peers.deliver()
+    _, givers = peers.fetch("n1", entry_name(7, 1))
+    peers.deliver()
 
     assert givers == [None]
 
@@ -98,10 +99,9 @@ def test_what_nobody_has_is_said_to_be_nowhere() -> None:
 def test_an_entry_is_given_for_its_index_and_term_only() -> None:
     peers = Peers("n1", "n2")
     peers.files["n2"].journal.append(1, 3, b"payload")
-    with clock_replaced(lambda: peers.now_s):
-        right, _ = peers.fetch("n1", entry_name(1, 3))
-        wrong, givers = peers.fetch("n1", entry_name(1, 2))
-        peers.deliver()
+    right, _ = peers.fetch("n1", entry_name(1, 3))
+    wrong, givers = peers.fetch("n1", entry_name(1, 2))
+    peers.deliver()
 
     assert (bytes(right), bytes(wrong), givers) == (b"payload", b"", [None])
 
@@ -109,15 +109,14 @@ def test_an_entry_is_given_for_its_index_and_term_only() -> None:
 def test_a_node_gives_no_more_than_its_rate_and_to_all_in_turns() -> None:
     peers = Peers("n1", "n2", "n3", rate_bytes_s=100)
     peers.give("n1", CONTENT + CONTENT)
-    with clock_replaced(lambda: peers.now_s):
-        for asker in ("n2", "n3"):
-            for offset in (0, 100, 200):
-                peers.files["n1"].received(asker, FileFetch(NAME, offset, 100))
-        given = {0.0: len(peers.sent)}
-        for _ in range(6):
-            peers.now_s += 1.0
-            peers.files["n1"].tick()
-            given[peers.now_s - 100.0] = len(peers.sent)
+    for asker in ("n2", "n3"):
+        for offset in (0, 100, 200):
+            peers.files["n1"].received(asker, FileFetch(NAME, offset, 100))
+    given = {0.0: len(peers.sent)}
+    for _ in range(6):
+        peers.now_s += 1.0
+        peers.files["n1"].tick()
+        given[peers.now_s - 100.0] = len(peers.sent)
 
     assert [receiver for _, receiver, _ in peers.sent] == ["n2", "n2", "n3", "n2", "n3", "n3"]
     assert all(count <= 2 + seconds for seconds, count in given.items()), given
@@ -126,9 +125,8 @@ def test_a_node_gives_no_more_than_its_rate_and_to_all_in_turns() -> None:
 @pytest.mark.parametrize("size", [0, 1 << 20])
 def test_a_file_that_is_longer_than_expected_is_refused(size: int) -> None:
     peers = Peers("n1", "n2")
-    with clock_replaced(lambda: peers.now_s):
-        data, givers = peers.fetch("n1")
-        peers.files["n1"].received("n2", FileChunk(NAME, 0, size, b""))
+    data, givers = peers.fetch("n1")
+    peers.files["n1"].received("n2", FileChunk(NAME, 0, size, b""))
 
     assert (bytes(data), givers) == (b"", [None])
 
@@ -143,8 +141,7 @@ def test_a_file_that_became_shorter_is_asked_of_the_next_peer() -> None:
     def take(chunk: bytes, offset: int) -> None:
         data[offset:] = chunk
 
-    with clock_replaced(lambda: peers.now_s):
-        peers.files["n1"].fetch(NAME, 1000, take, givers.append, peers=["n2", "n3"], have_bytes=200)
-        peers.deliver()
+    peers.files["n1"].fetch(NAME, 1000, take, givers.append, peers=["n2", "n3"], have_bytes=200)
+    peers.deliver()
 
     assert (bytes(data), givers) == (CONTENT, ["n3"])

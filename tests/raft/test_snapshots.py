@@ -22,7 +22,7 @@ from raftpay.raft.state_machine import RETRY_S, SnapshotOptions
 from raftpay.storage.background import Steps
 from raftpay.storage.journal_format import REBUILD_ADVICE
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotResult, SnapshotStore, StateFile, encode_list, part_name
-from tests.raft.engine_group import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once, simulated_clock
+from tests.raft.engine_group import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once
 
 
 @pytest.fixture
@@ -824,22 +824,22 @@ def test_7_a_leader_without_a_snapshot_asks_once_a_heartbeat_and_no_more(lab: La
 @pytest.mark.medium
 @pytest.mark.parametrize("moment", range(0, 40, 2))
 def test_7_power_may_fail_at_every_operation_of_an_install(moment: int) -> None:
-    with simulated_clock() as clock:
-        lab = Lab(clock, seed=moment, snapshots=FREQUENT)
-        leave_behind(lab)
-        member = lab.start("n3")
-        member.disk.interrupt(moment, PowerLossError())
+    clock = Clock()
+    lab = Lab(clock, seed=moment, snapshots=FREQUENT)
+    leave_behind(lab)
+    member = lab.start("n3")
+    member.disk.interrupt(moment, PowerLossError())
+    lab.connect_all()
+    try:
+        lab.run_s(2)
+    except PowerLossError:
+        lab.kill("n3", power_loss=True)
+        lab.start("n3")
         lab.connect_all()
-        try:
-            lab.run_s(2)
-        except PowerLossError:
-            lab.kill("n3", power_loss=True)
-            lab.start("n3")
-            lab.connect_all()
-        lab.run_s(4)
-        write(lab, 5, b"after")
+    lab.run_s(4)
+    write(lab, 5, b"after")
 
-        lab.check_outcome()
+    lab.check_outcome()
 
 
 def test_d8_without_a_whole_snapshot_a_compacted_journal_does_not_start(lab: Lab) -> None:

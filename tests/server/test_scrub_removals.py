@@ -1,6 +1,7 @@
 """What its owner removes, cuts or replaces while a scrub reads it is no damage, whatever the moment."""
 
 import asyncio
+import time
 from collections.abc import Callable
 
 import pytest
@@ -32,7 +33,9 @@ class Desk:
             self.journal.append(index, 1, bytes(700))
         self.journal.sync()
         self.at, self.meanwhile = at, meanwhile
-        self.files = FileTransfers(self.journal, self.disk, SnapshotOptions(), lambda _peer, _message: None, list)
+        self.files = FileTransfers(
+            self.journal, self.disk, SnapshotOptions(), time.monotonic, lambda _peer, _message: None, list
+        )
         self.commit_index = 30
         background = BackgroundWorker(self.disk, self, 1 << 30, call_unguarded)
         self.failures: list[Exception] = []

@@ -282,6 +282,7 @@ class SimNode:
             links=links,
             syncs=lambda _loop, done: SimSyncs(self._host(process), lambda: self.sync_s, done),
             rng=random.Random(self.rng.getrandbits(64)),
+            now=world.schedule.engine_clock,
             clock_ns=self._wall_clock_ns,
             cpu_s=lambda: 0.0,
         )

@@ -37,7 +37,6 @@ from raftpay.lab.sim.settings import SEALED, SimSettings, SpareLayout, client_ad
 from raftpay.lab.sim.sockets import Sockets
 from raftpay.lab.sim.trace import RunCounts, SimTrace, ViolationError
 from raftpay.lab.sim.workload import Workload
-from raftpay.raft.timing import clock_replaced
 
 FIRST_FAULT_S: Final = 0.2
 # Faults strike for at least FAULTS_MIN_S, and for up to FAULTS_MAX_S while requests remain unanswered.
@@ -412,7 +411,7 @@ def simulate(run: SimPlan, on_line: Callable[[str], None] | None = None) -> SimO
     outcome = SimOutcome(run)
     simulation = Simulation(run, on_line)
     try:
-        with clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
+        with without_logs_and_gc():
             simulation.run()
     except ViolationError as error:
         outcome.violation, outcome.what = error.name, error.what

@@ -22,7 +22,6 @@ from raftpay.lab.sim.backup_scenario import (
 from raftpay.lab.sim.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
 from raftpay.lab.sim.runtime import SimScheduler
 from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
-from raftpay.raft.timing import clock_replaced
 from tests.lab.sim.mutations import backups, standbys
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.search import search
@@ -74,7 +73,7 @@ def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(
             raise S3ReplyError(503, "SlowDown")
         put(requests, name, data, has_checksum=has_checksum)
 
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
+    with closing(simulation), without_logs_and_gc():
         simulation.begin()
         simulation._pass_time(10.0, lambda: simulation.backup.shipped_index > 0)
         monkeypatch.setattr(SimRequests, "put", put_only_the_log)

@@ -17,7 +17,6 @@ from raftpay.lab.sim.simulation import SimPlan, Simulation
 from raftpay.lab.sim.trace import SimTrace, ViolationError
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.protocol import OPERATIONS
-from raftpay.raft.timing import clock_replaced
 from tests.lab.sim.test_invariants import first_failure
 
 PAYMENT = Transfer("t1", "a", "b", 100)
@@ -129,7 +128,7 @@ def test_an_answer_may_be_older_than_the_entries_applied_between_its_slices(simu
     monkeypatch.setattr("raftpay.server.reads.SLICE_S", -1.0)
     simulation = Simulation(SimPlan(0, kinds=()))
 
-    with clock_replaced(simulation.schedule.engine_clock), closing(simulation):
+    with closing(simulation):
         simulation.run()
 
     statements = [query for query in simulation.history.queries if query.operation.name == "value_transfers"]

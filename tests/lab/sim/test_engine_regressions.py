@@ -7,26 +7,15 @@ from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.storage.hard_state import HardStateFile as HardState
 from raftpay.storage.journal import Journal
 from raftpay.storage.marker_files import mark_if_diverged
-from tests.raft.engine_group import Clock, Lab, simulated_clock
+from tests.raft.engine_group import Clock, Lab
 from tests.storage.journal_model import TINY
 
 pytestmark = pytest.mark.medium
 
 
-class SteppingClock(Clock):
-    """Each reading finds it later by step_s: a process that is held up between any two readings."""
-
-    step_s = 0.0
-
-    def __call__(self) -> float:
-        self.now_s += self.step_s
-        return self.now_s
-
-
-def test_a_process_held_up_while_it_proposes_appends_the_command_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_held_up_while_it_proposes_appends_the_command_once() -> None:
     """Seed 53 of the first day. Stock's queue gives up after a heartbeat and keeps the command for later."""
-    clock = SteppingClock()
-    monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", clock)
+    clock = Clock()
     lab = Lab(clock)
     engine = lab.elect("n1")
     last_index = engine.last_index
@@ -42,21 +31,21 @@ def test_a_process_held_up_while_it_proposes_appends_the_command_once(monkeypatc
 
 def test_a_term_that_cannot_be_saved_is_not_entered() -> None:
     """Seed 9 of the first day. Stock changes its term before it saves it, and speaks in it when saving fails."""
-    with simulated_clock() as clock:
-        lab = Lab(clock)
-        lab.elect("n1")
-        lab.kill("n1")
-        member = lab.members["n2"]
-        term = member.engine.term
+    clock = Clock()
+    lab = Lab(clock)
+    lab.elect("n1")
+    lab.kill("n1")
+    member = lab.members["n2"]
+    term = member.engine.term
 
-        member.disk.capacity_bytes = 0
-        clock.now_s += member.engine.options.election_timeout_max_s + 0.01
-        lab.tick("n2")
-        lab.deliver("n2", "n3")
-        lab.deliver("n3", "n2")
+    member.disk.capacity_bytes = 0
+    clock.now_s += member.engine.options.election_timeout_max_s + 0.01
+    lab.tick("n2")
+    lab.deliver("n2", "n3")
+    lab.deliver("n3", "n2")
 
-        assert member.engine.term == term
-        assert HardState.open(member.disk, cluster_id="lab").term == term
+    assert member.engine.term == term
+    assert HardState.open(member.disk, cluster_id="lab").term == term
 
 
 def killed_within(operation: str, moment: int, seed: int) -> tuple[SimDisk, bool]:

@@ -11,7 +11,6 @@ from raftpay.lab.sim.node import leader_of
 from raftpay.lab.sim.node_process import SimProcess
 from raftpay.lab.sim.settings import CLUSTER
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
-from raftpay.raft.timing import clock_replaced
 from raftpay.storage.journal import Entry
 
 pytestmark = pytest.mark.usefixtures("simulator")
@@ -33,7 +32,7 @@ STEPS: dict[str, Callable[[Simulation, SimProcess, SimProcess], object]] = {
 
 def run(simulation: Simulation) -> None:
     try:
-        with clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
+        with without_logs_and_gc():
             simulation.run()
     finally:
         simulation.close()

@@ -26,7 +26,6 @@ from raftpay.protocol import Operations, PackedChangesRequest
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS
 from raftpay.raft.messages import HealthStats, Heartbeat, Ping, PreVoteReply
-from raftpay.raft.timing import clock_replaced
 from raftpay.replica.epochs import Epoch
 from raftpay.server.change_feed import changes_after
 from tests.lab.sim.test_self_promotion import LONG_S, logged_pause, two_sites
@@ -36,7 +35,7 @@ from tests.lab.sim.test_self_promotion import LONG_S, logged_pause, two_sites
 def idle(simulator):
     """Three simulated nodes that have elected a leader, without clients or faults."""
     run = Simulation(SimPlan(1, kinds=()), links={})
-    with closing(run), clock_replaced(run.schedule.engine_clock):
+    with closing(run):
         run.cluster.start()
         run.cluster.bootstrap()
         run._wait(2.0)

@@ -11,7 +11,6 @@ from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario
 from raftpay.lab.sim.settings import SEALED, SimSettings
 from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
 from raftpay.raft.state_machine import RETRY_S
-from raftpay.raft.timing import clock_replaced
 from raftpay.storage import atomic_files
 
 pytestmark = pytest.mark.usefixtures("simulator")
@@ -36,7 +35,7 @@ def test_nodes_run_and_scrub_with_derived_files_in_memory_and_write_them_later()
     settings = replace(drawn, replica=replace(drawn.replica, sizes=SEALED))
     simulation = Simulation(SimPlan(1, requests=100, kinds=("full",), only=()), links={}, settings=settings)
 
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
+    with closing(simulation), without_logs_and_gc():
         simulation.run()
         simulation._wait(RETRY_S + 1)
 

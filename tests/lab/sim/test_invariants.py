@@ -24,7 +24,6 @@ from raftpay.raft.messages import FileFetch, PreVoteReply
 from raftpay.raft.pysyncobj_state import LEADER, RaftState
 from raftpay.raft.read_index import PendingReads
 from raftpay.raft.replication import FollowerLog, Replication
-from raftpay.raft.timing import clock_replaced
 from raftpay.server.calls import Call
 from raftpay.server.reads import LinearizableReads
 from raftpay.server.requests import build_command, check_create_accounts
@@ -77,7 +76,7 @@ def test_a_vote_that_is_not_saved_is_found(simulator, monkeypatch: pytest.Monkey
 def test_a_leader_may_lack_only_what_was_committed_after_its_term(simulator) -> None:
     """Seed 120004802: a paused candidate of term 2 read its vote when term 3 had committed more entries of term 1."""
     simulation = Simulation(SimPlan(1, kinds=()), links={})
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         leader, invariants = leader_of(simulation.members), simulation.invariants
@@ -95,7 +94,7 @@ def test_a_leader_may_lack_only_what_was_committed_after_its_term(simulator) -> 
 
 def test_a_node_may_truncate_only_what_was_committed_after_its_term(simulator) -> None:
     simulation = Simulation(SimPlan(1, kinds=()), links={})
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         process, invariants = leader_of(simulation.members).process, simulation.invariants
@@ -153,7 +152,7 @@ def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(simulator, mo
 def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term(simulator) -> None:
     """Seed 136008968: a node was killed between fetching a snapshot and dropping the log that contradicts it."""
     simulation = Simulation(SimPlan(1, kinds=()), links={})
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         process, invariants = simulation.members[0].process, simulation.faults._membership_changer.invariants

@@ -10,7 +10,6 @@ from raftpay.lab.sim.trace import ViolationError
 from raftpay.raft import file_transfer
 from raftpay.raft.elections import Elections
 from raftpay.raft.messages import FileChunk, Message
-from raftpay.raft.timing import clock_replaced
 from raftpay.wire.frames import FramePriority
 
 pytestmark = pytest.mark.usefixtures("simulator")
@@ -24,8 +23,7 @@ def is_deposed(seed: int) -> bool:
     """Whether a leader is, before the first fault of that run."""
     simulation = Simulation(SimPlan(seed))
     try:
-        with clock_replaced(simulation.schedule.engine_clock):
-            simulation.begin()
+        simulation.begin()
     except ViolationError as error:
         return error.name == "no needless election"
     finally:
@@ -59,7 +57,7 @@ def test_what_is_sent_after_a_stall_does_not_arrive_before_its_end() -> None:
     """Seed 135004663: a heartbeat was answered before it was sent, and made a read look newer than it was."""
     lines: list[str] = []
     simulation = Simulation(SimPlan(DEEP[0], kinds=()), on_line=lines.append)
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(simulation.schedule.now_s + 1.0, lambda: False)
         host, end_s = simulation.network._hosts["n1"], simulation.schedule.now_s + 0.5
@@ -84,13 +82,12 @@ def seconds_to_fill_an_empty_node(monkeypatch: pytest.MonkeyPatch) -> tuple[floa
     )
     simulation = Simulation(SimPlan(1, requests=1000, kinds=()))
     try:
-        with clock_replaced(simulation.schedule.engine_clock):
-            simulation.run()
-            follower = next(member for member in simulation.members if member.role == "follower")
-            begun_s = simulation.schedule.now_s
-            follower.wipe()
-            simulation._pass_time(begun_s + 60, simulation.cluster.is_caught_up)
-            assert simulation.cluster.is_caught_up()
+        simulation.run()
+        follower = next(member for member in simulation.members if member.role == "follower")
+        begun_s = simulation.schedule.now_s
+        follower.wipe()
+        simulation._pass_time(begun_s + 60, simulation.cluster.is_caught_up)
+        assert simulation.cluster.is_caught_up()
     finally:
         simulation.close()
     disk = follower.disk

@@ -31,7 +31,6 @@ from raftpay.lab.sim.settings import CLUSTER
 from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
 from raftpay.ledger import Account
 from raftpay.protocol.recovery import SILENCE_S_MIN
-from raftpay.raft.timing import clock_replaced
 from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay.storage.journal import Entry
 from tests.lab.sim.mutations.operators import Instead, ReadAs, Returns, Skipped, taken_out
@@ -102,7 +101,6 @@ def two_sites(*, has_account=True):
     run = Simulation(SimPlan(3, kinds=(), scenario=replace(ARMED, lease_s=2.0)), links={})
     with (
         closing(run),
-        clock_replaced(run.schedule.engine_clock),
         without_logs_and_gc(),
         pytest.MonkeyPatch.context() as patch,
     ):
@@ -384,7 +382,7 @@ def test_ordinary_seeds_have_armed_standbys():
 def test_payers_go_on_under_all_faults_with_nobody_at_the_standby():
     run = Simulation(SimPlan(32, requests=60, scenario=replace(ARMED, healthy_weight=HEALTHIER_WEIGHT)))
 
-    with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
+    with closing(run), without_logs_and_gc():
         run.run()
 
     assert run.standby.epoch.is_open

@@ -18,7 +18,6 @@ from raftpay.lab.sim.faults import KINDS
 from raftpay.lab.sim.node import leader_of
 from raftpay.lab.sim.scrub_checks import NEVER
 from raftpay.lab.sim.simulation import FAULTS_MAX_S, FAULTS_MIN_S, SimPlan, Simulation, simulate
-from raftpay.raft.timing import clock_replaced
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -167,7 +166,7 @@ def test_what_was_acknowledged_counts_while_something_before_it_is_repaired() ->
 def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
     """Seed 120004843: a diverged node was removed and added again, and then two of four voters had diverged."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=("membership",), only=()), links={})
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         simulation.members[-1].is_damaged = is_damaged
@@ -182,7 +181,7 @@ def test_a_removed_node_is_kept_while_the_leader_is_asked_to_add_it() -> None:
     """Seed 120114921: it was switched off permanently while the leader stalled, and then became a member."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=("membership",), only=()), links={})
     membership_changer, spare = simulation.faults._membership_changer, simulation.members[-1]
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         leader = leader_of(simulation.members)
@@ -203,27 +202,26 @@ def test_a_disk_is_kept_while_a_change_of_members_that_needs_it_is_on_its_way() 
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=()), links={})
     membership_changer, volumes = simulation.faults._membership_changer, simulation.faults._volumes
     try:
-        with clock_replaced(simulation.schedule.engine_clock):
-            simulation.begin()
-            simulation._pass_time(2.0, lambda: False)
-            leader = leader_of(simulation.members)
-            assert leader is not None
-            assert leader.process is not None
-            raft, (paused, replaced) = (
-                leader.process.raft,
-                [other for other in simulation.members if other is not leader],
-            )
-            assert membership_changer.may_lose(leader.name)
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        leader = leader_of(simulation.members)
+        assert leader is not None
+        assert leader.process is not None
+        raft, (paused, replaced) = (
+            leader.process.raft,
+            [other for other in simulation.members if other is not leader],
+        )
+        assert membership_changer.may_lose(leader.name)
 
-            assert paused.process is not None
-            paused.process.loop.pause()
-            volume = volumes._take_out(replaced)
-            replaced.start()
-            simulation._pass_time(3.0, lambda: not raft.members[replaced.name].is_voter)
-            volumes._put_in(replaced, volume)
+        assert paused.process is not None
+        paused.process.loop.pause()
+        volume = volumes._take_out(replaced)
+        replaced.start()
+        simulation._pass_time(3.0, lambda: not raft.members[replaced.name].is_voter)
+        volumes._put_in(replaced, volume)
 
-            assert [members[replaced.name].is_voter for members in raft.configurations] == [True, False]
-            assert not membership_changer.may_lose(leader.name)
+        assert [members[replaced.name].is_voter for members in raft.configurations] == [True, False]
+        assert not membership_changer.may_lose(leader.name)
     finally:
         simulation.close()
 
@@ -232,7 +230,7 @@ def test_no_second_disk_is_lost_while_the_leader_has_yet_to_hear_of_a_missing_vo
     """Seed 133014561: the leader woke up, took the first node's vote, and was left with one voter of two."""
     simulation = Simulation(SimPlan(FIRST_SEED, kinds=()), links={})
     membership_changer, volumes = simulation.faults._membership_changer, simulation.faults._volumes
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+    with closing(simulation):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         leader = leader_of(simulation.members)

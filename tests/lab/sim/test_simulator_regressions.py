@@ -11,7 +11,6 @@ from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.lab.sim.trace import SimTrace
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, ReadIndex, Watermark
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import clock_replaced
 from raftpay.raft.transport import PeerEvents
 from raftpay.storage.snapshots import FOLDER
 
@@ -65,7 +64,7 @@ def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(si
             schedule.after(0.0001, look)
 
     journal_ends: list[int] = []
-    with clock_replaced(schedule.engine_clock), without_logs_and_gc():
+    with without_logs_and_gc():
         simulation.begin()
         schedule.run_until(10.0, lambda: False)
         follower = next(member for member in simulation.members if member is not leader_of(simulation.members))

@@ -13,7 +13,6 @@ from raftpay.lab.sim.node import SimNode, leader_of
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.lab.sim.trace import ViolationError
 from raftpay.raft import handover, node_health
-from raftpay.raft.timing import clock_replaced
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -23,7 +22,7 @@ def running() -> Iterator[tuple[Simulation, SimNode]]:
     """Three nodes that have been well for a while, and their leader."""
     simulation = Simulation(SimPlan(1, requests=60, kinds=(), scenario=BackupScenario()), links={})
     try:
-        with clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
+        with without_logs_and_gc():
             for member in simulation.members:
                 member.sync_s = (0.001, 0.002)
             simulation.begin()

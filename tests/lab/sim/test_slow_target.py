@@ -19,7 +19,6 @@ from raftpay.lab.sim.settings import client_address
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Account
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
-from raftpay.raft.timing import clock_replaced
 from raftpay.server.lifecycle import Lifecycle
 from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
 from tests.lab.sim.test_self_promotion import ARMED, Sites
@@ -87,7 +86,7 @@ def simulated(*, is_synchronous, lease_s):
     # Planning a slow target gives the nodes the product's request timeout. The tests set the latency themselves.
     plan = SimPlan(3, kinds=(), scenario=scenario, lasting=LastingFaults(target_latency_s=1.0))
     run = Simulation(plan, links={})
-    with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
+    with closing(run), without_logs_and_gc():
         yield run
 
 

@@ -13,7 +13,6 @@ from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.lab.sim.trace import ViolationError
 from raftpay.raft import configurations
 from raftpay.raft.spares import SparePolicy
-from raftpay.raft.timing import clock_replaced
 from raftpay.replica.automatic_steps import pause_event, pause_of, steps_of
 from raftpay.server.raft_host import ServerRaftHost
 from tests.lab.sim.mutations.operators import Instead, Returns, taken_out
@@ -35,7 +34,7 @@ def running(zones=""):
     with patch.object(spares, "draw_layout", return_value=layout):
         run = Simulation(SimPlan(1, requests=10, kinds=(), spares=True), links={})
     try:
-        with clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
+        with without_logs_and_gc():
             run.begin()
             run._wait(1.5)
             assert run.members[3].process.raft.is_spare
