@@ -251,6 +251,22 @@ def test_no_modules_import_each_other_in_a_circle(modules: dict[str, Module]) ->
     assert circles == []
 
 
+def test_only_raft_and_the_simulator_know_the_engine_and_its_rules(modules: dict[str, Module]) -> None:
+    rules = {"engine", "elections", "replication", "membership", "member_changes", "applier", "driver", "handover"}
+    rules |= {"read_index", "release_gate", "cross_checks", "spares", "pysyncobj_state", "timing"}
+    outsiders = [module for module in modules.values() if module.package not in ("raft", "lab")]
+
+    importers = [
+        module.path
+        for module in outsiders
+        for _, other in module.imports
+        if other.startswith("raftpay.raft.") and rules & {*other.split(".")}
+    ]
+    intruders = [module.path for module in outsiders if "raft._" in module.text]
+
+    assert importers + intruders == []
+
+
 def test_functions_fit_on_a_screen(modules: dict[str, Module]) -> None:
     too_long = []
     for module in modules.values():

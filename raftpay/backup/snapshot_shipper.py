@@ -327,7 +327,7 @@ class SnapshotShipper:
         """
         snapshots = self._replica.raft.snapshots
         if snapshots is not None and snapshots.index <= index < self._replica.raft.applied_index:
-            snapshots.is_wanted = True
+            snapshots.request("another cluster has written into the backup")
         self._state_due_s = 0.0
         raise StorageError(
             f"another cluster writes its log into this backup, at entry {index:,}: it runs on copies of this cluster's "

@@ -341,7 +341,7 @@ class AutoPromoter:
         logged = pause_of(self._replica)
         until_ns = max(self._arming.paused_until_ns, 0 if logged is None else logged.until_ns)
         with suppress(ClockError):
-            if not until_ns or self._raft.cross_checks.time_ns() >= until_ns:
+            if not until_ns or self._raft.time_ns() >= until_ns:
                 return ""
         return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
 

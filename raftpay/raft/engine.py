@@ -267,8 +267,7 @@ class Engine:
             not divergence.may_have_diverged or (divergence.has_last_disputed_copy and snapshots.has_gap)
         ):
             if self.gate.has_ended and self.gate.passed_index > snapshots.index:
-                # Take a snapshot, or a restart would wait for a synchronous backup target that may be gone.
-                snapshots.is_wanted = True
+                snapshots.request("a restart would wait for a synchronous backup that has ended")
             snapshots.tick(self.applied_index, self.now())
 
     def _tick_as_leader(self) -> None:

@@ -1,4 +1,4 @@
-"""The interface through which Raft gets facts from the server that runs it.
+"""The interfaces between Raft and the server that runs it. They are all that Raft knows of the ledger and its backup.
 
 The server is built after its `RaftNode`, so it is passed to `RaftNode.start` and not to the constructor. The methods
 have no defaults, so a node cannot run without a host.
@@ -9,17 +9,11 @@ from typing import Protocol
 from raftpay.raft.messages import TargetAccess
 
 
-class RaftHost(Protocol):
-    """Tells Raft about the ledger and its backup. server/raft_host.py implements this."""
+class BackupHost(Protocol):
+    """Tells Raft about the backup."""
 
     def is_fenced(self) -> bool:
         """Return whether a standby cluster may have taken over, so that this leader's state may be stale."""
-
-    def is_refusing_writes(self) -> bool:
-        """Return whether this node refuses payments although it leads."""
-
-    def has_lost_files(self) -> bool:
-        """Return whether this node lacks files that it cannot replace, so that it would refuse payments as a leader."""
 
     def has_seen_target(self) -> bool | None:
         """Return whether this node has checked the backup target for a takeover by another cluster.
@@ -33,11 +27,35 @@ class RaftHost(Protocol):
     def has_peer_seen_target(self, peer: str) -> bool:
         """Return whether the peer has checked the backup target for a takeover. True if the cluster has no backup."""
 
-    def is_automation_paused(self) -> bool:
-        """Return whether an operator has paused automatic steps, such as the replacement of a voter by a spare."""
-
     def needs_release(self) -> bool:
         """Return whether the next entry must reach the synchronous backup before it is applied."""
 
     def request_release(self) -> None:
         """Ask the server to back up the committed entries and call `RaftNode.release`. Must not call the engine."""
+
+
+class RaftHost(BackupHost, Protocol):
+    """Tells Raft about the ledger too. server/raft_host.py implements this."""
+
+    def is_refusing_writes(self) -> bool:
+        """Return whether this node refuses payments although it leads."""
+
+    def has_lost_files(self) -> bool:
+        """Return whether this node lacks files that it cannot replace, so that it would refuse payments as a leader."""
+
+    def is_automation_paused(self) -> bool:
+        """Return whether an operator has paused automatic steps, such as the replacement of a voter by a spare."""
+
+
+class BackupGate(Protocol):
+    """Tells the synchronous backup which entries wait for it. release_gate.py implements and explains this."""
+
+    passed_index: int
+
+    @property
+    def is_holding(self) -> bool: ...
+
+    @property
+    def held_s(self) -> float: ...
+
+    def note_applied_elsewhere(self, index: int) -> None: ...

@@ -21,18 +21,16 @@ from raftpay.errors import (
 from raftpay.raft import engine as raft_engine
 from raftpay.raft.applier import ProposalDone
 from raftpay.raft.configurations import Member, Members
-from raftpay.raft.cross_checks import CrossChecks
 from raftpay.raft.driver import Driver, FsyncRunnerFactory
 from raftpay.raft.engine import Engine
 from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
 from raftpay.raft.full_disks import describe_full_disks
 from raftpay.raft.handover import Handover
-from raftpay.raft.host import RaftHost
+from raftpay.raft.host import BackupGate, RaftHost
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
 from raftpay.raft.node_health import HealthMonitor, StepAsidePolicy
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.read_index import PendingReads
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import EntryConsumer, SnapshotOptions, SnapshotParts
 from raftpay.raft.timing import Clock
@@ -75,7 +73,8 @@ class RaftParts:
 class RaftNode:
     """One member of the Raft cluster. Construct it with an opened journal and hard state, then call `start`.
 
-    If `snapshots` is None, the node keeps its whole log.
+    If `snapshots` is None, the node keeps its whole log. Other packages use its methods, and five services that it
+    holds: `gate`, `files`, `snapshots`, `history` and `health`. They never use the engine or its rules.
     """
 
     def __init__(
@@ -122,8 +121,9 @@ class RaftNode:
             snapshots=self.snapshots,
             clock_ns=self._parts.clock_ns,
         )
-        self.timeouts, self.spares, self.gate = self._engine.timeouts, self._engine.spares, self._engine.gate
-        self.zone_of, self.history = self._engine.membership.zone_of, self._engine.membership.history
+        self.gate: BackupGate = self._engine.gate
+        self.zone_of = self._engine.membership.zone_of
+        self.history = self._engine.membership.history
         self.history.applied_index = lambda: self.applied_index
         step_aside_policy = StepAsidePolicy(options.name, options.step_aside_s)
         self.health = HealthMonitor(
@@ -319,12 +319,56 @@ class RaftNode:
         ]
 
     @property
-    def reads(self) -> PendingReads:
-        return self._engine.reads
+    def spare_problem(self) -> str:
+        """Tell the operator which spares could not take over, and why. Only a ready leader knows."""
+        return self._engine.spares.problem if self.is_ready else ""
 
     @property
-    def cross_checks(self) -> CrossChecks:
-        return self._engine.cross_checks
+    def spare_outlook(self) -> str:
+        """Tell the operator when a spare will replace a silent voter, or why not. Only a ready leader knows."""
+        return self._engine.spares.outlook if self.is_ready else ""
+
+    @property
+    def was_leader_fenced(self) -> bool:
+        """Return whether the leader said, when it confirmed the latest read, that a standby may have taken over."""
+        return self._engine.reads.was_fenced
+
+    @property
+    def round_trip_us(self) -> int:
+        """Return the shortest recent round trip to a majority."""
+        return self._engine.timeouts.round_trip_us
+
+    @property
+    def distance_us(self) -> int:
+        """Return the round trip to a majority. Unlike `round_trip_us`, it rises at once when a link gets slower."""
+        timeouts = self._engine.timeouts
+        return max(timeouts.round_trip_us, timeouts.distance_us)
+
+    # ---- the members' clocks and ledgers (cross_checks.py) ----------------------------------------------------------
+
+    def time_ns(self) -> int:
+        """Return the time that a leader gives to a command. Raises ClockError if the clocks have never agreed."""
+        return self._engine.cross_checks.time_ns()
+
+    @property
+    def agreed_ns(self) -> int | None:
+        """Return the time of the majority's clocks, or None if this node has never known it."""
+        return self._engine.cross_checks.clocks.agreed_ns
+
+    def wall_ns(self) -> int:
+        return self._engine.cross_checks.clocks.wall_ns()
+
+    def clock_offsets_ns(self) -> dict[str, int]:
+        return self._engine.cross_checks.clocks.offsets_ns()
+
+    @property
+    def dispute(self) -> str:
+        """Return how the members' ledgers differ if no majority agrees on one, or ""."""
+        return self._engine.cross_checks.divergence.dispute
+
+    def record_digest(self, index: int, digest: int, turns: int) -> None:
+        """Take the digest of this node's ledger after an entry, to compare it with those of the other members."""
+        self._engine.cross_checks.divergence.record_sample(index, digest, turns)
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
@@ -397,7 +441,7 @@ class RaftNode:
         """Return a message for the operator on why this node cannot take part in the cluster, or "" if it can."""
         why, refusal = self._engine.bootstrapper.waits_for, self._transport.refusal()
         mismatch = version_problem(refusal)
-        return (mismatch or refusal or why) if why else (self.cross_checks.divergence.dispute or mismatch)
+        return (mismatch or refusal or why) if why else (self.dispute or mismatch)
 
     @property
     def bootstrap_id(self) -> int:
@@ -454,7 +498,7 @@ class RaftNode:
     async def hand_over_to(self, name: str) -> int:
         """Hand leadership to the named member, and return its new term. Raises like `add_member`."""
         self.check_successor(name)
-        timeout_s = 4 * self.timeouts.election_timeout_max_s
+        timeout_s = 4 * self._engine.timeouts.election_timeout_max_s
         await self._handover.to_one_of([name], timeout_s)
         if self.leader == self.options.name:
             raise MembershipError(
@@ -489,13 +533,13 @@ class RaftNode:
             snapshots is None
             or not self.members
             or snapshots.is_recent
-            or self.cross_checks.divergence.may_have_diverged
+            or self._engine.cross_checks.divergence.may_have_diverged
         ):
             return
         with contextlib.suppress(TimeoutError, LeadershipLostError):
             async with asyncio.timeout(timeout_s):
                 await self._driver.until(lambda: not snapshots.is_writing)
-                snapshots.is_wanted = True
+                snapshots.request("the node stops")
                 await self._driver.until(lambda: not (snapshots.is_writing or snapshots.is_due(self._now())))
 
     def _successors(self, lacking_max: int) -> list[str]:

@@ -9,14 +9,14 @@ Whether an entry needs a release follows from the entries before it, so all node
 reads, events and snapshots all come from applied entries, so none of them can reveal an entry that is held.
 """
 
-from raftpay.raft.host import RaftHost
+from raftpay.raft.host import BackupHost
 from raftpay.raft.pysyncobj_state import RaftState
 
 
 class ReleaseGate:
     """Holds back committed entries until they are released, meaning that the synchronous backup has them."""
 
-    _host: RaftHost
+    _host: BackupHost
 
     def __init__(self, state: RaftState) -> None:
         self._state = state
@@ -30,7 +30,7 @@ class ReleaseGate:
         # The index of the latest entry that had to wait for the synchronous backup, and when its wait began.
         self._held_index, self._held_since_s = 0, 0.0
 
-    def start(self, host: RaftHost) -> None:
+    def start(self, host: BackupHost) -> None:
         self._host = host
 
     def admits(self, index: int) -> bool:

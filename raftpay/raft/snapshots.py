@@ -105,8 +105,8 @@ class Snapshotter:
         # The applied index at which the log was last found too short for a snapshot, to avoid checking again.
         self._short_index = 0
         self._has_shrunk = False
-        # True if a snapshot is needed however short the log is. It is taken at `not_before_s` at the earliest.
-        self.is_wanted = False
+        # Why a snapshot is needed however short the log is, or None. It is taken at `not_before_s` at the earliest.
+        self._requested_for: str | None = None
         self.not_before_s = float("-inf")
         # Returns whether a snapshot would move much of the state into table files. It is then taken without delay.
         self.is_worthwhile: Callable[[], bool] = lambda: False
@@ -132,8 +132,20 @@ class Snapshotter:
         """Return whether entries after the newest snapshot are missing or corrupt, so that a restart would fail."""
         return max(self.compaction.journal.first_index - 1, self.compaction.damaged_index) > self.index
 
+    def request(self, reason: str) -> None:
+        """Have a snapshot taken as soon as an entry after the newest one is applied. The log says why."""
+        self._requested_for = self._requested_for or reason
+
+    @property
+    def is_wanted(self) -> bool:
+        """Return whether a requested snapshot has yet to be written."""
+        return self._requested_for is not None
+
     def tick(self, applied_index: int, now_s: float) -> None:
-        """Start a snapshot if one is due. The log is compacted once that snapshot is verified."""
+        """Start a snapshot if one is due. The log is compacted once that snapshot is verified.
+
+        One is due if it was requested, if the log has grown enough, or if it would move much into table files.
+        """
         self.compaction.tick(now_s)
         if self.store.is_sweep_due and not self.is_writing:
             self._sweep()
@@ -165,7 +177,7 @@ class Snapshotter:
         """Drop the log up to the applied entry `index`, because it is corrupt. Take a snapshot first if necessary."""
         self.compaction.damaged_index = max(self.compaction.damaged_index, index)
         if self.index < index:
-            self.is_wanted = True
+            self.request("a part of the log is corrupt")
         else:
             self.compaction.compact()
 
@@ -193,8 +205,10 @@ class Snapshotter:
                 raise error
             assert written.info is not None
             if self.is_wanted:
+                logger.info("a snapshot was requested because %s", self._requested_for)
                 self.compaction.pinned = None  # Stop offering the older snapshot, which may be corrupt.
-            self._retry_bytes, self.is_wanted = 0, False
+            self._retry_bytes = 0
+            self._requested_for = None
             self._adopt(written.info)
             # A table file may have been found damaged just after this snapshot chose to build on it.
             damaged = self.store.tables.damaged - self.store.tables.in_use
@@ -264,4 +278,4 @@ class Snapshotter:
             return
         logger.error("corrupt snapshot, taking another one error=%s", without_advice(reason))
         self.store.lose(info, str(reason))
-        self.is_wanted = True
+        self.request("a snapshot is corrupt")

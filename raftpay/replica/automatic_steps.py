@@ -56,10 +56,10 @@ def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> Au
     """Return the audit event that pauses automatic steps for `seconds`, or resumes them if 0. Raises ClockError."""
     if not seconds:
         return AuditEvent(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
-    pause = PauseInfo(replica.raft.cross_checks.time_ns() + int(seconds * 1e9), seconds, by, reason)
+    pause = PauseInfo(replica.raft.time_ns() + int(seconds * 1e9), seconds, by, reason)
     return AuditEvent(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
 
 
 def time_of(replica: Replica) -> int:
     """Return the time that a majority of the nodes' clocks agree on, or the ledger's time if that is unknown."""
-    return replica.raft.cross_checks.clocks.agreed_ns or replica.ledger.time
+    return replica.raft.agreed_ns or replica.ledger.time

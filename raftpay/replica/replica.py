@@ -249,7 +249,7 @@ class Replica:
         self.scrubber.check_soon(name, checked)
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
-        self.raft.cross_checks.divergence.record_sample(index, digest, turns)
+        self.raft.record_digest(index, digest, turns)
 
     def note_snapshot_loaded(self) -> None:
         self._choose_lookup_layout()
@@ -267,8 +267,7 @@ class Replica:
         named = [] if newest is None else [file for file in newest.header.files if is_segment_file(file.name)]
         lists = [] if newest is None else [file for file in newest.header.files if file.name.endswith(LIST_SUFFIX)]
         if not all(map(self.archive.has, named)) or not set(lists) <= set(current):
-            # Some files came from another release, with other bytes than the snapshot says.
-            self._want_snapshot()
+            self._request_snapshot("files from another release have other bytes than the snapshot names")
 
     def _check_summaries(self) -> None:
         """Take a snapshot early if it is the first with summaries, because refills and restores are slow without."""
@@ -276,11 +275,11 @@ class Replica:
         newest = self.snapshots.newest
         is_without = newest is not None and _needs_history_first(newest.header.files)
         if is_without and self.allows_partial_history() and self.archive.summaries.covering(self.archive.segments):
-            self._want_snapshot()
+            self._request_snapshot("none has summaries of the history yet")
 
-    def _want_snapshot(self) -> None:
+    def _request_snapshot(self, reason: str) -> None:
         assert self.raft.snapshots is not None
-        self.raft.snapshots.is_wanted = True
+        self.raft.snapshots.request(reason)
 
     # ---- failures
 

@@ -340,8 +340,7 @@ class SealedItem:
                 raise problem
             but.append(peer)
         if not self.is_current():
-            # The peer's copy has a different digest than the one in our snapshot, so take a new snapshot for followers.
-            self.parts.snapshots.is_wanted = True
+            self.parts.snapshots.request("a peer's copy of a file has another digest than the snapshot names")
         return None
 
 

@@ -46,7 +46,7 @@ class ExpirySweeper:
         """
         if self._is_closed or self._proposer.in_flight:
             return
-        is_disputed = bool(self._raft.cross_checks.divergence.dispute)
+        is_disputed = bool(self._raft.dispute)
         idle_ns = _SYNCHRONOUS_INTERVAL_NS if self._machine.synchronous_term else _IDLE_INTERVAL_NS
         next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else idle_ns)
         due_ns = min(self._ledger.next_expiry or next_sample, next_sample)

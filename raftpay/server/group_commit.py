@@ -165,7 +165,7 @@ class GroupCommit:
         if self.deadlines.has_overdue_command:
             return "a majority does not store what it is sent. Look at the logs and disks of the nodes that lag"
         try:
-            self._raft.cross_checks.time_ns()
+            self._raft.time_ns()
         except ClockError as error:
             return str(error)
         return ""
@@ -296,7 +296,7 @@ class GroupCommit:
     def _on_finished(self, batch: list[QueuedWrite], is_applied: bool) -> None:
         if is_applied and batch:
             now_s = self._loop.time()
-            took_s = now_s - self.proposer.last_proposed_s - self._raft.timeouts.round_trip_us / 1e6
+            took_s = now_s - self.proposer.last_proposed_s - self._raft.round_trip_us / 1e6
             self.pacing.ended(batch, took_s)
             self._raft.health.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
         self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count

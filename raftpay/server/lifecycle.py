@@ -190,7 +190,7 @@ class Lifecycle:
         if not has_passed_barrier:
             return None
         # A leader knows whether it has its lease. A follower learned that when the leader confirmed the read.
-        is_fenced = self.is_fenced if self._raft.role == "leader" else self._raft.reads.was_fenced
+        is_fenced = self.is_fenced if self._raft.role == "leader" else self._raft.was_leader_fenced
         return RULES[LedgerState.FENCED if is_fenced else state].read_refusal
 
     def _collect_facts(self, *, is_empty: bool) -> LedgerFacts:

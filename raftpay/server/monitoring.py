@@ -243,9 +243,7 @@ class HealthPort:
         unready = why_not_ready(
             status,
             is_current=raft.is_ready if raft.role == "leader" else has_all_due,
-            is_leader_refusing=bool(
-                status.refusal or raft.cross_checks.divergence.dispute or (leader and leader.is_refusing)
-            ),
+            is_leader_refusing=bool(status.refusal or raft.dispute or (leader and leader.is_refusing)),
         )
         self._due_index = raft.leader_commit_index
         self._readiness = time.monotonic(), unready

@@ -56,7 +56,7 @@ class CommandProposer:
         self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._lifecycle, self._refusals, self._on_finished = lifecycle, refusals, on_finished
         self._loop = asyncio.get_running_loop()
-        self.time = CommandTime(self._ledger, self._raft.cross_checks.time_ns, self._loop.time)
+        self.time = CommandTime(self._ledger, self._raft.time_ns, self._loop.time)
         # The requests of each command in flight, by a running number. A command that only expires holds has none.
         self.in_flight: dict[int, list[QueuedWrite]] = {}
         self._proposed_count = 0
@@ -79,8 +79,8 @@ class CommandProposer:
 
     def has_room(self) -> bool:
         """Return whether another command may be in flight. A slow link allows more, to keep the link busy."""
-        excess, timeouts = len(self.in_flight) + 1 - self._in_flight_max, self._raft.timeouts
-        if excess <= 0 or excess * ROUND_TRIP_STEP_US <= max(timeouts.round_trip_us, timeouts.distance_us):
+        excess = len(self.in_flight) + 1 - self._in_flight_max
+        if excess <= 0 or excess * ROUND_TRIP_STEP_US <= self._raft.distance_us:
             return True
         return self._machine.synchronous_term > 0 and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
 
@@ -92,8 +92,7 @@ class CommandProposer:
         if self._raft.is_ready:
             with suppress(ClockError):
                 return self.time.now()
-        clocks = self._raft.cross_checks.clocks
-        return max(self._ledger.time, clocks.agreed_ns or clocks.wall_ns())
+        return max(self._ledger.time, self._raft.agreed_ns or self._raft.wall_ns())
 
     def full_disk_reason(self) -> str:
         """Return a phrase that names the full disks, or "". If another node could take writes, ask it to lead."""
@@ -112,12 +111,7 @@ class CommandProposer:
         If `new_epoch` is given, the command also switches the ledger to it. `version` defaults to `self.version`.
         """
         # Skip an empty command on a full disk, unless the members need it to compare their differing ledgers again.
-        if (
-            not batch
-            and new_epoch is None
-            and self.full_disk_reason()
-            and not self._raft.cross_checks.divergence.dispute
-        ):
+        if not batch and new_epoch is None and self.full_disk_reason() and not self._raft.dispute:
             return False
         try:
             # A command that repeats the current epoch only records a request, so it starts just one nanosecond later.

@@ -188,7 +188,7 @@ class EpochOperations:
             self._check_may_open()
             count, due = 0, list[str]()
             if not epoch.is_open:
-                count, due = self._ledger.first_due(self._raft.cross_checks.time_ns(), _DUE_MAX)
+                count, due = self._ledger.first_due(self._raft.time_ns(), _DUE_MAX)
         except (ClockError, NotLeaderError, ProtocolError) as error:
             self._refusals.refuse(call, error)
         else:

@@ -62,7 +62,7 @@ class RelayTable:
 
     def now(self) -> int:
         try:
-            return self._raft.cross_checks.time_ns()
+            return self._raft.time_ns()
         except ClockError:
             return time.time_ns()
 

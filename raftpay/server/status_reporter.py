@@ -134,7 +134,7 @@ class StatusReporter:
         ]
 
     def status(self, refusal: str = "") -> NodeStatus:
-        raft, ledger, clocks = self._raft, self._ledger, self._raft.cross_checks.clocks.offsets_ns()
+        raft, ledger, clocks = self._raft, self._ledger, self._raft.clock_offsets_ns()
         leader, tls, machine, state = raft.leader, raft.options.tls, self._machine, self._lifecycle.state
         # Report a leader as ready if it only waits for the synchronous backup, so that its reason for refusing is seen.
         is_held = raft.role == "leader" and raft.gate.is_holding and (bool(refusal) or state is LedgerState.CLOSED)
@@ -158,7 +158,7 @@ class StatusReporter:
             command_version=raft.command_version,
             members_index=raft.members_index,
             ledger_time=ledger.time,
-            ledger_ahead_s=max(0, ledger.time - (raft.cross_checks.clocks.agreed_ns or ledger.time)) / 1e9,
+            ledger_ahead_s=max(0, ledger.time - (raft.agreed_ns or ledger.time)) / 1e9,
             clock_offset_s=_seconds(clocks.get(self._name)),
             clock_error_max_s=self._config.clocks.error_max_s,
             accounts=ledger.account_count,
@@ -188,13 +188,13 @@ class StatusReporter:
             upgrade_held_by=raft.upgrade_holders,
             is_disk_full=raft.is_disk_full,
             expiring_clients=self._expiring_clients(),
-            expiring_tokens=expiring_tokens(ledger, max(ledger.time, raft.cross_checks.clocks.agreed_ns or 0)),
+            expiring_tokens=expiring_tokens(ledger, max(ledger.time, raft.agreed_ns or 0)),
             relays=self._relays.endpoints(),
             ancestors=self._ancestors(),
             pause=pause_of(self._replica),
             automatic=steps_of(ledger) + unlogged_steps(self._replica),
-            spare_problem=raft.spares.problem if raft.is_ready else "",
-            replacement=raft.spares.outlook if raft.is_ready else "",
+            spare_problem=raft.spare_problem,
+            replacement=raft.spare_outlook,
             is_synchronous=bool(machine.synchronous_term if machine.epoch.is_open else machine.origin_synchronous_term),
             synchronous_waits_for_upgrade=self._lifecycle.mode.waits_for_upgrade,
             history=self._replica.fetcher.info,

@@ -161,7 +161,7 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
             await until(sealed(cluster, 3))
             followers = await cluster.followers()
             for node in followers:
-                node.raft.snapshots.is_wanted = True
+                node.raft.snapshots.request("a test needs it")
             snapshots = [node.replica.snapshots for node in followers]
             await until(lambda: all(store.newest and store.newest.header.files for store in snapshots))
             file = followers[0].replica.archive.files[0]

@@ -73,7 +73,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             client = await begin(cluster)
             await until(sealed(cluster, 3))
             leader, shipper = await cluster.leader(), min(await cluster.followers(), key=lambda node: node.name)
-            shipper.raft.snapshots.is_wanted = True
+            shipper.raft.snapshots.request("a test needs it")
             await until(lambda: shipper.replica.snapshots.newest and shipper.replica.snapshots.newest.header.files)
             # A state that is still being shipped would postpone the next one when it arrives.
             await until(lambda: shipper.shipping._snapshot_shipper.is_proven)

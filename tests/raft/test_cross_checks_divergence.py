@@ -135,7 +135,7 @@ def test_no_snapshot_is_made_while_it_may_hold_a_diverged_ledger(clock: Clock) -
 
     for member in both:
         assert member.snapshots is not None
-        member.snapshots.is_wanted = True
+        member.snapshots.request("a test needs it")
     lab.run_s(3)
     assert [member.snapshots.index for member in both if member.snapshots is not None] == [0, 0]
 

@@ -233,7 +233,7 @@ def test_7_the_last_ledger_in_doubt_is_not_written_while_the_disk_has_an_older_o
     assert snapshots is not None
     assert newest.index < lab.members["n1"].engine.applied_index
 
-    snapshots.is_wanted = True
+    snapshots.request("a test needs it")
     lab.wipe("n2")
     lab.run_s(1)
 
@@ -324,7 +324,7 @@ def test_7_a_new_leader_offers_its_snapshot_while_the_one_of_the_old_is_being_re
     assert successor is not None
     monkeypatch.setattr(follower.fetcher, "run", lambda steps, done: waiting.append((steps, done)))
     write(sealed, 1)
-    successor.is_wanted = True
+    successor.request("a test needs it")
     sealed.run_s(1)
     assert successor.store.newest != newest_of_leader(sealed)
     assert waiting
@@ -371,7 +371,7 @@ def test_7_the_files_that_a_list_names_are_fetched_once_it_is_here(
     assert snapshots is not None
     sealed.isolate("n3")
     write(sealed, 5)
-    snapshots.is_wanted = True
+    snapshots.request("a test needs it")
     sealed.run_s(12)  # The snapshot before is pinned no more.
 
     sealed.connect_all()
@@ -395,7 +395,7 @@ def test_7_a_list_left_by_a_fetch_from_another_leader_is_replaced(sealed: Lab, m
     snapshots = sealed.members["n1"].snapshots
     assert snapshots is not None
     write(sealed, 5)
-    snapshots.is_wanted = True
+    snapshots.request("a test needs it")
     sealed.run_s(12)  # The snapshot before is pinned no more.
 
     sealed.connect_all()
@@ -471,7 +471,8 @@ def test_7_a_file_that_a_peers_copy_has_replaced_is_offered_with_the_next_snapsh
     monkeypatch.setattr(ListImage, "files", (structs.replace(SEALED, digest=hashlib.sha256(other).digest()),))
     snapshots = sealed.members["n1"].snapshots
     assert snapshots is not None
-    snapshots.is_wanted, snapshots.not_before_s = True, sealed.clock.now_s + 2.0
+    snapshots.request("a test needs it")
+    snapshots.not_before_s = sealed.clock.now_s + 2.0
 
     sealed.run_s(2)
     write(sealed, 5)
@@ -617,7 +618,7 @@ def test_after_a_snapshot_of_a_diverged_ledger_another_one_is_fetched_at_once(
         lab.connect_all()
         lab.run_s(1.0)
 
-    lab.members["n1"].snapshots.is_wanted = True
+    lab.members["n1"].snapshots.request("a test needs it")
     write(lab, 1)
     lab.run_s(1.0)
 
@@ -775,7 +776,7 @@ def snapshot_of(lab: Lab, name: str) -> SnapshotInfo:
     """A new snapshot of a node's state, with its log kept whole."""
     snapshots = lab.members[name].snapshots
     assert snapshots is not None
-    snapshots.is_wanted = True
+    snapshots.request("a test needs it")
     snapshots.tick(lab.members[name].engine.applied_index, lab.clock.now_s)
     assert snapshots.store.newest is not None
     return snapshots.store.newest

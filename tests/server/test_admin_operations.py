@@ -172,7 +172,7 @@ def test_access_outlives_restarts_from_snapshots(tmp_path: Path) -> None:
 
             for node in list(cluster.nodes.values()):
                 assert node.raft.snapshots is not None
-                node.raft.snapshots.is_wanted = True
+                node.raft.snapshots.request("a test needs it")
                 await until(partial(getattr, node.raft, "snapshot_index"))
                 await cluster.close_node(node)
             await cluster.start()

@@ -89,7 +89,7 @@ def test_a_clock_beyond_2262_stops_nobody(run_clocks: RunClocks) -> None:
             for name in cluster.nodes:
                 clocks.ahead_ns[name] = 2**64
             leader = await cluster.leader()
-            await until(lambda: leader.raft.cross_checks.time_ns() >= TIME_MAX)
+            await until(lambda: leader.raft._engine.cross_checks.time_ns() >= TIME_MAX)
             asker = await cluster.client(leader)
             refused = await asker.refusal_of(asker.send_transfers(Transfer("two", "payer", "shop", 1)))
 
@@ -105,7 +105,7 @@ def test_where_a_majority_was_wrong_new_holds_expire_all_the_same(run_clocks: Ru
         async with run_clocks(ahead_ns=YEAR_NS) as (cluster, clocks, client):
             leader = await cluster.leader()
             clocks.ahead_ns.clear()
-            await until(lambda: leader.raft.cross_checks.time_ns() < time.time_ns() + DAY_S)
+            await until(lambda: leader.raft._engine.cross_checks.time_ns() < time.time_ns() + DAY_S)
 
             await pay(client, Transfer("hold", "payer", "shop", 100, flags=PENDING, timeout_s=1))
             await until(lambda: leader.replica.ledger.pending_count == 0)

@@ -58,7 +58,7 @@ def test_snapshots_and_sealed_files_are_replaced_and_writes_wait_for_those_that_
             leader = await cluster.leader()
             data, files = leader.node_config.data, leader.replica.archive.files
             assert leader.raft.snapshots is not None
-            leader.raft.snapshots.is_wanted = True
+            leader.raft.snapshots.request("a test needs it")
             await until(lambda: leader.raft.snapshot_index)
 
             for folder in ("snapshots", "archive"):

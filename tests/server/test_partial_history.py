@@ -48,7 +48,8 @@ async def compact(node):
     snapshots, journal = node.raft.snapshots, node.replica.journal
 
     def is_covered():
-        snapshots.is_wanted = snapshots.index < journal.last_index
+        if snapshots.index < journal.last_index:
+            snapshots.request("a test needs it")
         return snapshots.index == journal.synced_index == journal.last_index
 
     while not is_covered():  # An idle leader may add an entry at any moment.

@@ -188,7 +188,7 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
             first = await old.leader()
             shipper = min(await old.followers(), key=lambda node: node.name)
             await until(backups.states)
-            shipper.raft.snapshots.is_wanted = True
+            shipper.raft.snapshots.request("a test needs it")
             await until(lambda: shipper.raft.snapshot_index)
             shipper.shipping._snapshot_shipper._state_due_s = 0.0
             await until(lambda: backups.history("test").snapshots)

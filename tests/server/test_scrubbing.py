@@ -461,7 +461,7 @@ def test_the_journal_and_snapshots_are_read_again_while_a_long_history_is_scrubb
             await begin(cluster, 500)
             await until(sealed(cluster, 5))
             node = await cluster.leader()
-            node.raft.snapshots.is_wanted = True
+            node.raft.snapshots.request("a test needs it")
             await pay(await cluster.client(node), 500, 501)
             await until(lambda: node.replica.snapshots.newest is not None and not node.raft.snapshots.is_writing)
 

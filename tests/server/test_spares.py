@@ -51,7 +51,9 @@ def test_two_of_three_voters_are_destroyed_in_turn_and_nothing_is_lost(tmp_path)
                 await client.create_transfers([Transfer("t1", "a", "b", 1)])
                 await client.pause_automation(3600, "new kernel")
                 await destroy(cluster, "n1")
-                await until(lambda: any("maintenance" in node.raft.spares.outlook for node in cluster.nodes.values()))
+                await until(
+                    lambda: any("maintenance" in node.raft._engine.spares.outlook for node in cluster.nodes.values())
+                )
                 assert (await client.status()).pause.reason == "new kernel"
                 assert spare.raft.is_spare
                 assert not spare.shipping.info.is_shipping
@@ -93,7 +95,9 @@ def test_a_standby_replaces_a_voter_after_the_pause_and_logs_it_once_promoted(ru
             restore(backups, backups.history("test").recipe(index), config, time.time_ns(), sizes=WindowSizes())
             async with running(Cluster(config, is_bootstrapped=True)) as standby:
                 await destroy(standby, "n1")
-                await until(lambda: any("maintenance" in node.raft.spares.outlook for node in standby.nodes.values()))
+                await until(
+                    lambda: any("maintenance" in node.raft._engine.spares.outlook for node in standby.nodes.values())
+                )
                 await command(first, "maintenance", "--end")
                 spare = standby.nodes["n4"]
                 await until(lambda: voters(spare.raft.configurations[0]) == ["n2", "n3", "n4"])
@@ -125,7 +129,7 @@ def test_a_spare_that_cannot_reach_the_backup_target_is_reported_and_gets_no_vot
             await cluster.start("n4")
             await cluster.leader()
             await destroy(cluster, "n1")
-            spares = [node.raft.spares for node in cluster.nodes.values()]
+            spares = [node.raft._engine.spares for node in cluster.nodes.values()]
             await until(lambda: "n4 has not seen the backup target" in [one.problem for one in spares])
             await until(lambda: any(one.outlook.endswith("has not seen the backup target") for one in spares))
 
@@ -144,7 +148,7 @@ def test_a_pause_is_refused_while_the_time_is_not_known(run_cluster, monkeypatch
     async def scenario():
         async with run_cluster() as cluster:
             client = await cluster.client(leader := await cluster.leader())
-            monkeypatch.setattr(leader.raft.cross_checks, "time_ns", unknown)
+            monkeypatch.setattr(leader.raft._engine.cross_checks, "time_ns", unknown)
 
             told = await client.refusal("pause_automation", 3600.0, "")
 

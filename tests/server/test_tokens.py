@@ -75,7 +75,8 @@ def test_an_expiry_ends_open_connections_and_refuses_new_ones(in_process_nodes, 
                     ahead_ns, goal = days * DAY, time.time_ns() + days * DAY
                     await until(
                         lambda: all(
-                            (one.raft.cross_checks.clocks.agreed_ns or 0) >= goal for one in cluster.nodes.values()
+                            (one.raft._engine.cross_checks.clocks.agreed_ns or 0) >= goal
+                            for one in cluster.nodes.values()
                         )
                     )
 

@@ -91,7 +91,7 @@ class TimingChecker:
         latest_s = self._majority_s
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
-        if now_s - latest_s <= 2 * raft.timeouts.election_timeout_max_s:
+        if now_s - latest_s <= 2 * raft._engine.timeouts.election_timeout_max_s:
             self._lonely_s.clear()
         elif not self._lonely_s or now_s - self._lonely_s[-1] > STEP_DOWN_SLACK_S / 2:
             self._lonely_s.append(now_s)

@@ -81,7 +81,7 @@ def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid(
 
 def test_a_leader_without_a_majority_may_read_its_messages_after_long_work_before_it_steps_down(idle):
     leader = leader_of(idle.members)
-    process, timeout_s = leader.process, 2 * leader.process.raft.timeouts.election_timeout_max_s
+    process, timeout_s = leader.process, 2 * leader.process.raft._engine.timeouts.election_timeout_max_s
     for other in idle.members:
         if other is not leader:
             other.process.loop.pause()

@@ -38,8 +38,8 @@ def test_a_leader_that_hangs_after_a_huge_request_is_replaced_in_the_ordinary_ti
     assert connection.only().error is None
 
     process.loop.pause()
-    idle._wait(process.raft.timeouts.election_timeout_max_s + 0.1)
+    idle._wait(process.raft._engine.timeouts.election_timeout_max_s + 0.1)
 
     assert leader.name not in [raft.leader for raft in others]
-    idle._wait(process.raft.timeouts.election_timeout_max_s)
+    idle._wait(process.raft._engine.timeouts.election_timeout_max_s)
     assert any(raft.is_ready for raft in others)

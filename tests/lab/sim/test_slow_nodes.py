@@ -70,7 +70,7 @@ def test_a_leader_that_may_not_step_aside_keeps_more_commands_in_flight_on_links
         simulation._wait(8)
 
         assert leader_of(simulation.members) is leader
-        assert leader.process.raft.timeouts.distance_us > 100_000
+        assert leader.process.raft._engine.timeouts.distance_us > 100_000
         assert proposer.has_room()
 
 

@@ -61,8 +61,8 @@ MUTANTS: Final = (
         "rebuild",
         "the votes and acknowledgements of a replaced disk count as those of the one that is gone",
         (
-            ReadAs(Hello, "incarnation", lambda _hello: ANY, within=Membership._count),
-            ReadAs(HardStateFile, "incarnation", lambda _file: ANY, within=Membership._count),
+            ReadAs(Hello, "incarnation", lambda _hello: ANY, within=Membership.recount),
+            ReadAs(HardStateFile, "incarnation", lambda _file: ANY, within=Membership.recount),
         ),
         first=11,
     ),
