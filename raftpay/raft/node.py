@@ -97,15 +97,7 @@ class RaftNode:
         self._engine: Engine
         self._driver: Driver
         self._transport = self._parts.links(options, self._peer_events())
-        self.files = FileTransfers(
-            journal,
-            None if snapshots is None else snapshots.store.disk,
-            SnapshotOptions() if snapshots is None else snapshots.options,
-            self._now,
-            self._transport.send,
-            lambda: [peer.name for peer in self.peers() if peer.is_connected],
-            lambda peer: peer in self._engine.state.reached,
-        )
+        self.files = self._make_transfers(snapshots)
         self.snapshots = None if snapshots is None else self._make_snapshotter(snapshots)
         self._engine = Engine(
             options,
@@ -152,6 +144,17 @@ class RaftNode:
         self.health.on_second.append(self._handover.step_aside_if_sick)
         self.health.on_second.append(self._handover.hand_over_if_stuck)
         self.health.on_second.append(self._handover.hand_over_if_cut_off_from_target)
+
+    def _make_transfers(self, snapshots: SnapshotParts | None) -> FileTransfers:
+        return FileTransfers(
+            self._journal,
+            None if snapshots is None else snapshots.store.disk,
+            SnapshotOptions() if snapshots is None else snapshots.options,
+            self._now,
+            self._transport.send,
+            lambda: [peer.name for peer in self.peers() if peer.is_connected],
+            lambda peer: peer in self._engine.state.reached,
+        )
 
     def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:
         return Snapshotter(

@@ -390,8 +390,10 @@ class SimDisk:
         """Delete a file for good, as a repair of the file system might."""
         self.strikes += 1
         self._lost.add(name)
-        for names in (self._names, self._synced_names, *self._unsynced):
-            names.pop(name, None)
+        self._names.pop(name, None)
+        self._synced_names.pop(name, None)
+        for change in self._unsynced:
+            change.pop(name, None)
 
     # ---- inspecting the injected faults
 
