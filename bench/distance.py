@@ -21,7 +21,7 @@ from raftpay.lab.sim.network import LinkProfile
 from raftpay.lab.sim.settings import CLUSTER, SimSettings, client_address
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Transfer
-from raftpay.replica.replica import ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
 
 NODES: Final = (3, 5)

@@ -17,7 +17,7 @@ from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Tr
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import NO_OP
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
@@ -42,7 +42,7 @@ def make_directory(path: Path, segments: int) -> None:
     options = ReplicaOptions(JournalOptions(cluster_id=CLUSTER), sizes=WindowSizes(ROWS, ROWS))
     with (
         closing(DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")) as directory,
-        closing(Replica.open(directory.disk, options)) as replica,
+        closing(StoredReplica.open(directory.disk, options)) as replica,
     ):
         ledger = replica.ledger
         for number in range(segments):

@@ -51,7 +51,7 @@ from raftpay.protocol import NodeStatus
 from raftpay.protocol.ledger_state import LedgerState
 from raftpay.raft.configurations import bootstrap_id
 from raftpay.replica.replay import apply_entry, entries_between
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.directory import read_identity
 from raftpay.storage.journal import JournalOptions
 from raftpay.storage.overlay import OverlayDisk
@@ -65,7 +65,7 @@ _TRIES_MAX: Final = 5
 class ExportSource:
     """Gives an export the committed history of a ledger, one segment at a time."""
 
-    def __init__(self, replica: Replica, cluster_id: str, own_id: int, doubt: str) -> None:
+    def __init__(self, replica: StoredReplica, cluster_id: str, own_id: int, doubt: str) -> None:
         # `doubt` is a warning for the user if recent transfers may be missing from this source, and otherwise "".
         self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
         ledger, epoch = replica.ledger, replica.machine.epoch
@@ -113,7 +113,7 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
         check_complete(OverlayDisk(path), path, READER_ADVICE)
         with ExitStack() as opened:
             try:
-                replica = opened.enter_context(closing(Replica.open(OverlayDisk(path), options)))
+                replica = opened.enter_context(closing(StoredReplica.open(OverlayDisk(path), options)))
                 index = _apply_committed(replica, leader)
             except StorageError:
                 if tries_left:
@@ -123,13 +123,13 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
             return
 
 
-def _bootstrap_id_of(replica: Replica) -> int:
+def _bootstrap_id_of(replica: StoredReplica) -> int:
     """Return the id of the replica's cluster. If none is stored, derive it from the initial members, or return 0."""
     stored = replica.hard_state
     return stored.bootstrap_id or (bootstrap_id(stored.bootstrap_config) if stored.bootstrap_config else 0)
 
 
-def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
+def _apply_committed(replica: StoredReplica, leader: NodeStatus | None) -> int:
     """Apply the log entries that are known to be committed, and return the index of the last one."""
     journal, snapshot = replica.journal, replica.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
@@ -152,7 +152,7 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
     return index
 
 
-def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
+def _doubt(replica: StoredReplica, leader: NodeStatus | None, index: int) -> str:
     epoch = replica.machine.epoch
     # Warn if this ledger gets no new payments: another cluster has taken over from it, or it is a standby.
     if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):

@@ -32,7 +32,7 @@ from raftpay.raft.log import MEMBERS
 from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.failed_entries import LoggedEvent
 from raftpay.replica.replay import apply_entry
-from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
+from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.storage.atomic_files import read_parts, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.journal import Entry, JournalOptions
@@ -82,7 +82,7 @@ class RebuiltLedger:
     term: int
     # The rebuilt ledger has every write that was acknowledged up to this ledger time.
     complete_until: int
-    replica: Replica
+    replica: StoredReplica
     # The last member list in the backup, encoded, or b"" if it is unknown.
     members: bytes = b""
     # The change feed position after the last event known to be committed. None if all events are committed.
@@ -102,7 +102,7 @@ def rebuild_ledger(
     recipe: RestoreRecipe,
     scratch: Path | None,
     sizes: WindowSizes,
-    parts: ReplicaParts | None = None,
+    parts: StoredParts | None = None,
     *,
     on_damage: Callable[[str], None] | None = None,
     lazy: LazyRestore | None = None,
@@ -152,7 +152,7 @@ class _Replay:
         self,
         backups: BackupRepository,
         recipe: RestoreRecipe,
-        replica: Replica,
+        replica: StoredReplica,
         differences: dict[str, CorruptionError],
     ) -> None:
         self._backups, self._recipe, self._replica, self._differences = backups, recipe, replica, differences
@@ -193,7 +193,7 @@ class _Replay:
         _compare(self._replica, self._recipe, entry.index, self._differences)
 
 
-def save_snapshot(replica: Replica, cluster_id: str, index: int, term: int, members: bytes) -> SnapshotObject:
+def save_snapshot(replica: StoredReplica, cluster_id: str, index: int, term: int, members: bytes) -> SnapshotObject:
     """Write a snapshot of a replica that does not run. It has applied the entry with this index and term."""
     snapshot, written = replica.machine.snapshot(), SnapshotResult()
     header = SnapshotHeader(cluster_hash(cluster_id), index, term, members, [])
@@ -321,10 +321,10 @@ def _begun(
     recipe: RestoreRecipe,
     scratch: Path | None,
     sizes: WindowSizes,
-    parts: ReplicaParts | None,
+    parts: StoredParts | None,
     *,
     lazy: LazyRestore | None,
-) -> Iterator[Replica]:
+) -> Iterator[StoredReplica]:
     """Open a replica in a temporary folder, loaded with the snapshot from which the recipe starts."""
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
         disk, read, files = RealDisk(Path(folder)), partial(_read, backups, recipe), list[StateFile]()
@@ -343,23 +343,23 @@ def _begun(
             yield replica
 
 
-def _open(disk: Disk, cluster_id: str, sizes: WindowSizes, parts: ReplicaParts | None) -> Replica:
+def _open(disk: Disk, cluster_id: str, sizes: WindowSizes, parts: StoredParts | None) -> StoredReplica:
     """Open a replica that writes summaries and row-major lookup files.
 
     A restored cluster has the newest command version from its start, so no earlier release has to read its files.
     """
-    given = parts or ReplicaParts()
+    given = parts or StoredParts()
 
     def open_archive(disk: Disk, cluster_id: str, *, cache_bytes: int, **_: bool) -> Archive:
         return given.archive(disk, cluster_id, cache_bytes=cache_bytes, writes_row_major=True)
 
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
-    replica = Replica.open(disk, options, replace(given, archive=open_archive))
+    replica = StoredReplica.open(disk, options, replace(given, archive=open_archive))
     replica.machine.names_summaries = True
     return replica
 
 
-def _seal(replica: Replica) -> None:
+def _seal(replica: StoredReplica) -> None:
     """Move any completed segments of the transfer history from memory to disk."""
     for segment in replica.ledger.segments():
         run_steps(replica.archive.seal(segment.rows()))
@@ -369,7 +369,9 @@ def _seal(replica: Replica) -> None:
             run_steps(replica.archive.index.work())
 
 
-def _compare(replica: Replica, recipe: RestoreRecipe, index: int, differences: dict[str, CorruptionError]) -> None:
+def _compare(
+    replica: StoredReplica, recipe: RestoreRecipe, index: int, differences: dict[str, CorruptionError]
+) -> None:
     """Compare the rebuilt ledger with the digest that a node saved after entry `index`, if there is one.
 
     `differences` collects the first mismatch for each node. A match clears the mismatches of all other nodes: a

@@ -38,7 +38,7 @@ from raftpay.raft.log import RaftLog, align_journal, holds_entry
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, events_in, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.hard_state import HardStateFile
@@ -187,7 +187,7 @@ def surviving_ledger(
     `identity`.
     """
     best = found.best
-    replica = Replica.open(OverlayDisk(Path(best.path)), _replica_options(found, sizes))
+    replica = StoredReplica.open(OverlayDisk(Path(best.path)), _replica_options(found, sizes))
     try:
         if (missing := MissingHistory(replica.disk, backup_urls, identity)).urls:
             replica.archive.read_missing = missing.read
@@ -335,7 +335,7 @@ def _find_history(found: DiskSurvey, sizes: WindowSizes, backup_urls: Sequence[s
     disk = OverlayDisk(Path(found.best.path))
     if not is_partial(disk):
         return ""
-    with closing(Replica.open(disk, _replica_options(found, sizes))) as replica:
+    with closing(StoredReplica.open(disk, _replica_options(found, sizes))) as replica:
         sealed = replica.archive.sealed
         files = [
             file for number in sealed.missing.newest_first(range(len(sealed))) for file in sealed.headers[number].files

@@ -26,8 +26,8 @@ from raftpay.ledger import Ledger
 from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
-from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
@@ -133,8 +133,8 @@ def replay(
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
     with ExitStack() as opened:
         try:
-            parts = ReplicaParts(archive=partial(Archive.open, store=store, is_thorough=is_thorough))
-            replica = Replica.open(OverlayDisk(path), options, parts)
+            parts = StoredParts(archive=partial(Archive.open, store=store, is_thorough=is_thorough))
+            replica = StoredReplica.open(OverlayDisk(path), options, parts)
             opened.callback(replica.close)
             if is_thorough:
                 made.problems += _different_files(replica.archive, replica.snapshots)
@@ -147,7 +147,7 @@ def replay(
 
 
 def _apply_all(
-    replica: Replica, made: ReplayResult, last_index: int | None, common_index: int, released_index: int | None
+    replica: StoredReplica, made: ReplayResult, last_index: int | None, common_index: int, released_index: int | None
 ) -> None:
     journal, snapshots = replica.journal, replica.snapshots
     made.problems += [reason for _, reason in snapshots.damaged]
@@ -215,7 +215,7 @@ def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:
             first = entry.index + 1
 
 
-def _take(entry: Entry, replica: Replica, made: ReplayResult, common_index: int) -> None:
+def _take(entry: Entry, replica: StoredReplica, made: ReplayResult, common_index: int) -> None:
     """Record an entry's term and hash in `made`, and apply the entry unless the snapshot already includes it."""
     made.terms.append(entry.term)
     made.prints.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))

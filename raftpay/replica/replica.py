@@ -1,45 +1,34 @@
-"""`Replica` puts one node's journal, snapshots, sealed history and ledger together, and connects them to Raft.
+"""`Replica` connects one node's files and ledger (stored.py) to Raft, and runs the work that keeps them in shape.
 
-`Replica.open` restores the ledger from disk and starts nothing, which is all that an offline check needs. After
-`Replica.join` and `start`, the node applies committed entries, seals history, takes snapshots and scrubs its disk. The
-server, the simulator and `raftpay check --deep` all use this class.
+After `start`, the node applies committed entries, seals history, takes snapshots, fetches missing history and scrubs
+its disk. The server and the simulator both use this class.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Final, Self
+from typing import Final
 
-from raftpay.config import HistoryConfig, ScrubConfig
+from raftpay.config import ScrubConfig
 from raftpay.errors import DamagedFileError, DiskFullError, EntryFailedError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.index.lookup_format import ROW_MAJOR_VERSION
-from raftpay.history.queries import SealedFiles
-from raftpay.ledger import Ledger
 from raftpay.ledger.slices import DiskJob, HistoryWait
-from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.host import RaftHost
-from raftpay.raft.log import restore_state_machine
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.state_machine import RETRY_S, SnapshotOptions, SnapshotParts
+from raftpay.raft.state_machine import RETRY_S, SnapshotParts
 from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, record_failure, try_read_failure
 from raftpay.replica.history_fetcher import HistoryFetcher
 from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.replica.sealer import Sealer
-from raftpay.replica.state_machine import LedgerStateMachine
-from raftpay.replica.table_files import StoredTables
+from raftpay.replica.stored import StoredReplica
 from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepsDone, StepThread
-from raftpay.storage.disk import Disk
-from raftpay.storage.hard_state import HardStateFile
-from raftpay.storage.journal import Journal, JournalOptions
-from raftpay.storage.marker_files import check_not_diverged, mark_if_diverged
+from raftpay.storage.marker_files import mark_if_diverged
 from raftpay.storage.overlay import SpillDisk
-from raftpay.storage.snapshots import LIST_SUFFIX, SnapshotStore, StateFile, has_summaries, is_segment_file
+from raftpay.storage.snapshots import LIST_SUFFIX, StateFile, has_summaries, is_segment_file
 from raftpay.storage.table_files import is_table_file
 
 
@@ -88,128 +77,55 @@ def _needs_history_first(files: list[StateFile]) -> bool:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicaOptions:
-    """The settings of a replica. `journal.cluster_id` is the cluster id for all its files, not only for the journal."""
-
-    journal: JournalOptions
-    snapshots: SnapshotOptions = field(default_factory=SnapshotOptions)
-    scrub: ScrubConfig = field(default_factory=ScrubConfig)
-    # The sizes of history's blocks and segments. They must be the same on all nodes, and must never change.
-    sizes: WindowSizes = field(default_factory=WindowSizes)
-    history: HistoryConfig = field(default_factory=HistoryConfig)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaParts:
-    """Holds the functions that open each part of a replica, so that the simulator can substitute instrumented parts."""
+class RunningParts:
+    """Holds the classes of a replica's active parts, so that the simulator can substitute instrumented ones."""
 
-    journal: Callable[[Disk, JournalOptions], Journal] = Journal.open
-    hard_state: Callable[[Disk, str], HardStateFile] = HardStateFile.open
-    archive: Callable[..., Archive] = Archive.open
-    snapshots: Callable[[Disk, str], SnapshotStore] = SnapshotStore.open
-    machine: Callable[[Ledger, Archive], LedgerStateMachine] = LedgerStateMachine
     raft: type[RaftNode] = RaftNode
+    raft_parts: RaftParts = field(default_factory=RaftParts)
     steps: StepRunnerFactory = StepThread
     scrubber: Callable[[ScrubConfig, ScrubParts, Callable[[], int]], Scrubber] = Scrubber
     fetcher: Callable[[Archive, RaftNode, BackgroundWorker], HistoryFetcher] = HistoryFetcher
 
 
 class Replica:
-    """Owns the ledger and the open files of one data directory.
+    """Runs the files and the ledger of `stored` as a member of a cluster. The caller closes them after `stop`."""
 
-    `raft`, `background`, `scrubber`, `sealer`, `fetcher` and `jobs` exist only after `join` has been called.
-    """
-
-    raft: RaftNode
-    background: BackgroundWorker
-    scrubber: Scrubber
-    sealer: Sealer
-    fetcher: HistoryFetcher
-    jobs: JobRunner
-
-    def __init__(self, disk: Disk, options: ReplicaOptions, parts: ReplicaParts) -> None:
-        self.disk, self._options, self._parts = disk, options, parts
-        cluster_id = options.journal.cluster_id
-        check_not_diverged(disk)
-        self._failed_entry = try_read_failure(disk)
+    def __init__(self, stored: StoredReplica, options: RaftOptions, parts: RunningParts) -> None:
+        """Create the Raft node and the background workers, without starting them. Call this on the event loop."""
+        loop = asyncio.get_running_loop()
+        self.disk = stored.disk
+        self.journal = stored.journal
+        self.hard_state = stored.hard_state
+        self.snapshots = stored.snapshots
+        self.archive = stored.archive
+        self.tables = stored.tables
+        self.ledger = stored.ledger
+        self.machine = stored.machine
+        self._failed_entry = try_read_failure(self.disk)
         self._pause: asyncio.TimerHandle | None = None
         self._retry: asyncio.TimerHandle | None = None
-        with ExitStack() as opened:
-            self.journal = parts.journal(disk, options.journal)
-            opened.callback(self.journal.close)
-            # Open the hard state first. A lost hard state is detected only while the journal has entries, and loading
-            # the snapshot below may empty the journal.
-            self.hard_state = parts.hard_state(disk, cluster_id)
-            self.snapshots = parts.snapshots(disk, cluster_id)
-            self.archive = self._open_archive()
-            opened.callback(self.archive.close)
-            self.tables = StoredTables(self.snapshots.tables, self.archive.read_cache)
-            opened.callback(self.tables.close)
-            self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes, files=self.tables)
-            self.machine = parts.machine(self.ledger, self.archive)
-            restore_state_machine(self.journal, self.snapshots, self.machine)
-            self._opened = opened.pop_all()
-
-    def _open_archive(self) -> Archive:
-        """Open the sealed history. Missing index and lookup files are rebuilt, in memory if the disk is full."""
-        cluster_id, cache_bytes = self._options.journal.cluster_id, self._options.history.cache_bytes_max
-        # A snapshot names summaries only once the cluster cannot go back to an older release.
-        newest = self.snapshots.newest
-        is_upgraded = newest is not None and has_summaries(newest.header.files)
-        open_archive = partial(self._parts.archive, cache_bytes=cache_bytes, writes_row_major=is_upgraded)
-        try:
-            return open_archive(self.disk, cluster_id)
-        except DiskFullError as error:
-            logger.warning("no disk space for derived files, keeping them in memory error=%s", error)
-        spill = SpillDisk(self.disk)
-        archive = open_archive(spill, cluster_id)
-        spill.is_spilling = False
-        return archive
-
-    def _write_spilled(self) -> None:
-        def done(error: StorageError | None) -> None:
-            if isinstance(error, DiskFullError):
-                self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._write_spilled)
-            elif error is not None:
-                raise error
-
-        if isinstance(self.archive.disk, SpillDisk):
-            self.background.run(self.archive.disk.write_back(), done)
-
-    @classmethod
-    def open(cls, disk: Disk, options: ReplicaOptions, parts: ReplicaParts | None = None) -> Self:
-        """Open the files, and restore the ledger from the newest snapshot. Later entries are not applied yet.
-
-        Raises DivergedLedgerError if the ledger was marked as diverged, DataDirectoryError if a file belongs to another
-        cluster, CorruptionError, FormatVersionError or StorageError. After an error, no file stays open.
-        """
-        return cls(disk, options, parts or ReplicaParts())
-
-    def join(self, options: RaftOptions, parts: RaftParts) -> None:
-        """Create the Raft node and the background workers. Call this on the event loop, before `start`."""
-        loop = asyncio.get_running_loop()
         # On a full disk, `archive.disk` keeps some files in memory. Use it, so that the scrubber finds those too.
         self.background = BackgroundWorker(
-            self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max, self._call_guarded
+            self.archive.disk, parts.steps(loop), stored.options.scrub.rate_bytes_max, self._call_guarded
         )
-        self.raft = raft = self._parts.raft(
+        self.raft = raft = parts.raft(
             options,
             self.journal,
             self.hard_state,
             self.machine,
-            parts=parts,
-            snapshots=SnapshotParts(self.snapshots, self.machine, self.background, self._options.snapshots),
+            parts=parts.raft_parts,
+            snapshots=SnapshotParts(self.snapshots, self.machine, self.background, stored.options.snapshots),
         )
         # Be the first to hear of a failure, so that its cause is saved for the next start before the node shuts down.
         raft.failure.add_done_callback(self._failed)
         parts_scrubbed = ScrubParts(self.journal, raft, self.archive, self.background)
-        self.scrubber = self._parts.scrubber(self._options.scrub, parts_scrubbed, parts.clock_ns)
+        self.scrubber = parts.scrubber(stored.options.scrub, parts_scrubbed, parts.raft_parts.clock_ns)
         assert raft.snapshots is not None
         self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time, raft.snapshots.note_shrunk)
-        self.fetcher = self._parts.fetcher(self.archive, raft, self.background)
+        self.fetcher = parts.fetcher(self.archive, raft, self.background)
         self.fetcher.on_complete.append(self._history_completed)
-        self.jobs = JobRunner(self._parts.steps(loop), self.fetcher, self._table_damaged)
+        self.jobs = JobRunner(parts.steps(loop), self.fetcher, self._table_damaged)
         raft.snapshots.is_worthwhile = self.ledger.has_accounts_to_store
         raft.files.on_damaged.append(self._table_damaged)
         self.sealer.on_damaged.append(self._table_damaged)
@@ -220,6 +136,16 @@ class Replica:
         self.archive.on_repaired.append(self.scrubber.note_repaired_in_use)
         for index in self.archive.indexes:
             index.on_damaged.append(self._index_damaged)
+
+    def _write_spilled(self) -> None:
+        def done(error: StorageError | None) -> None:
+            if isinstance(error, DiskFullError):
+                self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._write_spilled)
+            elif error is not None:
+                raise error
+
+        if isinstance(self.archive.disk, SpillDisk):
+            self.background.run(self.archive.disk.write_back(), done)
 
     def _choose_lookup_layout(self) -> None:
         self.archive.writes_row_major |= self.raft.command_version >= ROW_MAJOR_VERSION
@@ -335,7 +261,3 @@ class Replica:
         if self._retry is not None:
             self._retry.cancel()
         await self.jobs.stop()
-
-    def close(self) -> None:
-        """Close the files. A replica that was started must be stopped first."""
-        self._opened.close()

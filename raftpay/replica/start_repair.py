@@ -21,7 +21,7 @@ from raftpay.raft.file_transfer import write_chunk
 from raftpay.raft.log import RaftLog
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import PeerEvents, PeerNetwork, PeerTransport
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
@@ -47,12 +47,12 @@ class StartRepair:
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     wait_s: float = PEERS_WAIT_S
 
-    async def open_replica(self) -> Replica:
-        """Open the replica as `Replica.open` does, but first replace the damaged files that peers have."""
+    async def open_replica(self) -> StoredReplica:
+        """Open the replica as `StoredReplica.open` does, but first replace the damaged files that peers have."""
         reasons = set[str]()
         while True:
             try:
-                return Replica.open(self.disk, self.options)
+                return StoredReplica.open(self.disk, self.options)
             except CorruptionError as error:
                 if str(error) in reasons:
                     raise  # The last repair has not helped.
@@ -60,7 +60,7 @@ class StartRepair:
                 await self.repair(error)
 
     async def repair(self, error: CorruptionError) -> None:
-        """Replace at least one file, after `Replica.open` has raised `error`. Otherwise raise CorruptionError."""
+        """Replace at least one file, after `StoredReplica.open` has raised `error`. Otherwise raise CorruptionError."""
         if isinstance(error, DivergedLedgerError):
             raise error
         cluster_id = self.options.journal.cluster_id

@@ -35,7 +35,7 @@ _RETRY_S: Final = 5.0
 class DataWatch:
     """Checks periodically that the node's files still exist, and repairs them or stops the node if they do not.
 
-    Create it on the node's event loop, after the replica has joined its cluster.
+    Create it on the node's event loop.
     """
 
     def __init__(self, replica: Replica) -> None:

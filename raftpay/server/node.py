@@ -23,9 +23,10 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.replica import Replica, RunningParts
 from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.replica.stored import ReplicaOptions
 from raftpay.server import host_stats
 from raftpay.server.data_watch import DataWatch
 from raftpay.server.protection import Protection
@@ -93,7 +94,7 @@ class Node:
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, parts: NodeParts, opened: ExitStack) -> None:
         """Connect the node's parts without starting them; `take_part` starts them.
 
-        `replica` must have joined its cluster. `opened` holds the resources that `close` must release. The node owns
+        `opened` holds the resources that `close` must release. The node owns
         them once this constructor has succeeded.
         """
         self.config, self.name = config, name
@@ -178,12 +179,11 @@ class Node:
             elif config.standby is None and config.backup and is_standby_of(directory.disk, config.backup.target):
                 config = replace(config, standby=StandbyConfig(config.backup.target, standby_key_path(directory.disk)))
             repair = StartRepair(directory.disk, _replica_options(config, sizes), options, is_stopping)
-            replica = await repair.open_replica()
-            opened.callback(replica.close)
+            stored = opened.enter_context(closing(await repair.open_replica()))
             spare = spare_files(config.limits.connections_max)
-            replica.archive.open_max += spare
-            replica.tables.open_max += spare // 2
-            replica.join(options, RaftParts(clock_ns=clock_ns))
+            stored.archive.open_max += spare
+            stored.tables.open_max += spare // 2
+            replica = Replica(stored, options, RunningParts(raft_parts=RaftParts(clock_ns=clock_ns)))
             parts = NodeParts(
                 environment=REAL_ENVIRONMENT,
                 memory_free_bytes=host_stats.memory_free_bytes,

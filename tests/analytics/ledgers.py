@@ -13,8 +13,8 @@ from raftpay.ledger import Account, AccountsQuery, Ledger, Transfer, TransferFla
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Operate, OperatorAction, Transaction, UpdateAccount
 from raftpay.raft.log import NO_OP, REGULAR
-from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.server import requests
 from raftpay.storage.directory import DataDirectory
 from tests.history.histories import STORE, run
@@ -80,8 +80,8 @@ def ledger_after(index=LAST):
 def node(path, *, committed=LAST, last=LAST, bootstrap=BOOTSTRAP_ID, amount=1000, sizes=SIZES):
     """A node that was killed, with a snapshot of entry 12 and sealed segments. It has applied what is committed."""
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
-    parts = ReplicaParts(archive=partial(Archive.open, store=STORE))
-    replica = Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=sizes), parts)
+    parts = StoredParts(archive=partial(Archive.open, store=STORE))
+    replica = StoredReplica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=sizes), parts)
     replica.hard_state.join(bootstrap)
     replica.journal.append(1, 1, NO_OP)
     for index, payload in zip(range(2, last + 1), payloads(amount), strict=False):

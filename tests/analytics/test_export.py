@@ -25,7 +25,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import EpochChange, encode_epoch_change
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.server.requests import build_command, check_single_request
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import run
@@ -256,7 +256,10 @@ def test_another_ledger_a_clone_and_a_restore_with_loss_are_refused(path, whole,
 def opened(path):
     """Commits what `raftpay open` does to the epoch."""
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
-    with closing(directory), closing(Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+    with (
+        closing(directory),
+        closing(StoredReplica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica,
+    ):
         epoch, index = replica.machine.epoch, replica.snapshots.newest.index + 1
         command = build_command(
             ledger_after(LAST - 3).time + 7, [check_single_request(AuditEvent("ann", "open epoch 2"))]

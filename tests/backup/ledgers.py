@@ -14,7 +14,7 @@ from raftpay.ledger import Account, Transfer
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import NO_OP
 from raftpay.raft.snapshots import write_snapshot
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.server.requests import check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
@@ -78,7 +78,7 @@ def back_up(
     digests: dict[int, str] = {}
     with (
         closing(DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")) as directory,
-        closing(Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica,
+        closing(StoredReplica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica,
     ):
         replica.machine.names_summaries = has_summaries
         replica.journal.append(1, 1, NO_OP)

@@ -17,7 +17,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.configurations import Member, decode_members, encode_members, voters
 from raftpay.raft.log import RaftLog
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.overlay import OverlayDisk
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -50,7 +50,7 @@ def ticket_of(done: Result) -> str:
 
 def on_disk(file: Path, name: str) -> tuple[int, int, bytes, int]:
     """Return the bootstrap id, the index and the members of the restored snapshot, and the directory's id."""
-    with closing(Replica.open(OverlayDisk(load(file).node(name).data), ReplicaOptions(OPTIONS))) as replica:
+    with closing(StoredReplica.open(OverlayDisk(load(file).node(name).data), ReplicaOptions(OPTIONS))) as replica:
         header, hard_state = replica.snapshots.newest.header, replica.hard_state
         return hard_state.bootstrap_id, header.index, header.members, hard_state.incarnation
 

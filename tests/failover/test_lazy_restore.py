@@ -33,7 +33,7 @@ from raftpay.history.missing import is_partial
 from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
 from raftpay.local.ports import free_pairs
 from raftpay.replica import history_fetcher
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import (
     HISTORY_KEY_NAME,
@@ -88,7 +88,9 @@ class Backup:
 
     def segment_objects(self) -> dict[str, str]:
         """Return the name in the data directory of each sealed Parquet file, by its object name."""
-        with closing(Replica.open(OverlayDisk(self.folder / "old"), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+        with closing(
+            StoredReplica.open(OverlayDisk(self.folder / "old"), ReplicaOptions(OPTIONS, sizes=SIZES))
+        ) as replica:
             return {f"{HISTORY}/{file.digest.hex()}": file.name for file in replica.archive.files}
 
     def reader(self) -> tuple[BackupRepository, CountingStore]:
@@ -143,7 +145,7 @@ def backup(original: Backup, tmp_path: Path) -> Backup:
 
 
 def digest_in(path: Path) -> str:
-    with closing(Replica.open(OverlayDisk(path), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+    with closing(StoredReplica.open(OverlayDisk(path), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
         return replica.ledger.state_digest()
 
 

@@ -33,7 +33,7 @@ from raftpay.failover.quorum_loss import execute_plan, make_plan
 from raftpay.failover.restore import restore
 from raftpay.history.missing import MARKER
 from raftpay.ledger import CreateTransferResult
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
@@ -107,7 +107,7 @@ def starting(config: ClusterConfig, digest: str) -> int:
         with closing(directory):
             found += set(directory.disk.list()) != {IDENTITY_NAME, LOCK_NAME}
     for member in config.nodes.values() if found else ():
-        with closing(Replica.open(OverlayDisk(member.data), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+        with closing(StoredReplica.open(OverlayDisk(member.data), ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
             epoch = replica.machine.epoch
             assert (member.data / HISTORY_KEY_NAME).exists() == replica.archive.is_partial, member.name
             assert (replica.ledger.state_digest(), epoch.number, epoch.is_open) == (digest, 2, False), member.name

@@ -18,8 +18,8 @@ from raftpay.storage.disk import SECTOR_BYTES, RealDisk, RealFile
 
 # The functions that stand for an operation, by their qualified names.
 OPERATIONS: Final = {
+    "StoredReplica.__init__": "start",
     "Replica.__init__": "start",
-    "Replica.join": "start",
     "SnapshotStore.write": "snapshot",
     "TableFolder.write": "tables",
     "SnapshotStore.sweep": "sweeping",

@@ -16,7 +16,7 @@ from raftpay.ledger.snapshot.messages import AccountsPart, LedgerPart, OpeningPa
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import NO_OP, REGULAR
-from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
+from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.server.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import Journal, JournalOptions
@@ -50,8 +50,8 @@ def command(time: int, request: CheckedRequest) -> bytes:
 def node(path: Path, *, sizes: WindowSizes = SIZES, change: Change | None = None) -> Path:
     """The data directory of a node that has applied, sealed and compacted nothing away, and was stopped."""
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
-    parts = ReplicaParts(archive=partial(Archive.open, store=STORE))
-    replica = Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=sizes), parts)
+    parts = StoredParts(archive=partial(Archive.open, store=STORE))
+    replica = StoredReplica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=sizes), parts)
     replica.journal.append(1, 1, NO_OP)
     for index, payload in enumerate(commands(), 2):
         replica.journal.append(index, 1, payload)

@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.errors import DiskFullError
 from raftpay.lab.sim.disk import PLENTY_BYTES, SimDisk
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage import overlay
 from raftpay.storage.atomic_files import run_steps
 from tests.replica.test_replay import OPTIONS, SIZES, node
@@ -33,7 +33,7 @@ def full_copy(folder, *, without: str) -> SimDisk:
 def test_missing_files_stay_in_memory_until_there_is_room(folder, lost) -> None:
     disk = full_copy(folder, without=lost)
 
-    with closing(Replica.open(disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+    with closing(StoredReplica.open(disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
         assert replica.ledger.lookup_transfers(["t0-1"])[0].credit_account == "bob"
         with pytest.raises(DiskFullError):
             run_steps(replica.archive.disk.write_back())
@@ -49,4 +49,4 @@ def test_their_memory_is_limited(folder, monkeypatch) -> None:
     monkeypatch.setattr(overlay, "SPILLED_BYTES_MAX", 1000)
 
     with pytest.raises(DiskFullError, match="Free some space"):
-        Replica.open(full_copy(folder, without="index/*"), ReplicaOptions(OPTIONS, sizes=SIZES))
+        StoredReplica.open(full_copy(folder, without="index/*"), ReplicaOptions(OPTIONS, sizes=SIZES))

@@ -30,7 +30,7 @@ from raftpay.ledger.types import (
     UpdateAccount,
 )
 from raftpay.raft.snapshots import write_snapshot
-from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
+from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import JournalOptions
@@ -54,9 +54,9 @@ class Node:
         self.disk, self.sizes, self.version, self.index = SimDisk(), sizes, version, 1
         self.plain, self.replica = Ledger(sizes=sizes), self._open()
 
-    def _open(self) -> Replica:
-        parts = ReplicaParts(archive=partial(Archive.open, store=PlainStore()))
-        return Replica.open(self.disk, ReplicaOptions(JOURNAL, sizes=self.sizes), parts)
+    def _open(self) -> StoredReplica:
+        parts = StoredParts(archive=partial(Archive.open, store=PlainStore()))
+        return StoredReplica.open(self.disk, ReplicaOptions(JOURNAL, sizes=self.sizes), parts)
 
     def restart(self) -> None:
         self.replica.close()
@@ -336,7 +336,7 @@ def test_a_row_that_was_corrupted_in_memory_does_not_load() -> None:
 def test_lookups_keep_only_as_many_files_open_as_the_node_can_spare(tmp_path: Path) -> None:
     """A node stops if it has no descriptor left for its next journal segment (wire/limits.py)."""
     options = ReplicaOptions(JOURNAL, sizes=WindowSizes(group_accounts=2))
-    with closing(Replica.open(RealDisk(tmp_path), options)) as replica:
+    with closing(StoredReplica.open(RealDisk(tmp_path), options)) as replica:
         accounts = [account(number) for number in range(40)]
         replica.ledger.apply(Command(1000, [CreateAccounts(accounts)]))
         run_steps(replica.machine.snapshot().write_tables())

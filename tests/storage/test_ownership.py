@@ -9,7 +9,7 @@ from raftpay.admin.node_rebuild import put_aside
 from raftpay.config import load
 from raftpay.errors import StorageError
 from raftpay.local.cluster import LocalCluster
-from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
 from tests.server.cluster import cluster_text
@@ -32,7 +32,7 @@ def owners(folder: Path) -> set[tuple[int, int]]:
 def test_a_node_run_by_root_leaves_everything_to_the_service(home: Path) -> None:
     directory = DataDirectory.open(home / "new" / "n1", cluster_id="test", node_name="n1")
 
-    Replica.open(directory.disk, ReplicaOptions(JournalOptions(cluster_id="test", reserve_bytes=4096))).close()
+    StoredReplica.open(directory.disk, ReplicaOptions(JournalOptions(cluster_id="test", reserve_bytes=4096))).close()
     directory.close()
 
     assert owners(home) == {SERVICE}

@@ -40,7 +40,7 @@ from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.comparison import compare_transfers
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.replica import ReplicaParts
+from raftpay.replica.stored import StoredParts
 
 # This fraction of all runs has a backup.
 BACKUP_SHARE: Final = 0.2
@@ -328,7 +328,7 @@ class SimBackup:
             StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
         )
         loop = ConnectedLoop(Sockets(self._schedule, random.Random(0)), "", rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing runs on it
-        parts = ReplicaParts(
+        parts = StoredParts(
             archive=partial(_RestoredArchive.open, store=PlainStore()),
             machine=partial(
                 WatchedMachine, process=SimProcess("a restore", loop, NEXT_COMMAND_VERSION), invariants=self._invariants

@@ -28,7 +28,7 @@ from raftpay.lab.sim.invariants import RaftInvariants
 from raftpay.lab.sim.linearizability import RequestHistory, record_requests
 from raftpay.lab.sim.message_checks import CHECKED_MESSAGES, MessageChecker, TimingChecker
 from raftpay.lab.sim.network import Network, SimLinks
-from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine, WatchedReplica
+from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedFiles, WatchedMachine, WatchedReplica
 from raftpay.lab.sim.partial_history import HistorySupply, WatchedFetcher
 from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.lab.sim.runtime import SimScheduler, SimSteps, SimSyncs, ThreadHost
@@ -50,9 +50,10 @@ from raftpay.raft.node import RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import PeerEvents
 from raftpay.replica.epochs import advance
-from raftpay.replica.replica import ReplicaParts
+from raftpay.replica.replica import RunningParts
 from raftpay.replica.start_repair import StartRepair
 from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.replica.stored import StoredParts
 from raftpay.server.node import Node, NodeParts
 from raftpay.storage.snapshots import FOLDER
 
@@ -150,8 +151,7 @@ class SimNode:
 
     def _open(self, process: SimProcess) -> None:
         try:
-            self._open_disk(process)
-            self._join(process)
+            self._join(process, self._open_disk(process))
         except CorruptionError as error:
             if not self.is_damaged and self.altered_row is None:
                 raise self.world.invariants.trace.violated(
@@ -194,28 +194,35 @@ class SimNode:
         if trigger is not None:
             trigger()
 
-    def _open_disk(self, process: SimProcess) -> None:
+    def _open_disk(self, process: SimProcess) -> WatchedFiles:
         invariants = self.world.invariants
         self.begins("start")
-        process.replica = replica = WatchedReplica.open(self.disk, self.world.settings.replica, self._parts(process))
-        process.journal, process.hard_state, process.snapshots = replica.journal, replica.hard_state, replica.snapshots
-        process.first_incarnation = replica.hard_state.incarnation
-        replica.snapshots.counts = invariants.counts
-        for part in (replica.journal, replica.hard_state, replica.snapshots, replica.archive):
+        stored = WatchedFiles.open(self.disk, self.world.settings.replica, self._stored_parts(process))
+        process.journal, process.hard_state, process.snapshots = stored.journal, stored.hard_state, stored.snapshots
+        process.first_incarnation = stored.hard_state.incarnation
+        stored.snapshots.counts = invariants.counts
+        for part in (stored.journal, stored.hard_state, stored.snapshots, stored.archive):
             part.on_activity = self.begins
         invariants.starting(process, is_damaged=self.is_damaged, is_read=self.stray_write_start < self.starts)
         process.journal.is_damaged = lambda: self.is_damaged
         self.has_stray_write = False
+        return stored
 
-    def _parts(self, process: SimProcess) -> ReplicaParts:
+    def _stored_parts(self, process: SimProcess) -> StoredParts:
         invariants = self.world.invariants
-        return ReplicaParts(
+        return StoredParts(
             journal=WatchedJournal.open,
             hard_state=partial(WatchedHardState.open, draw=lambda: self.rng.getrandbits(62) + 1),
             snapshots=WatchedStore.open,
             archive=partial(WatchedArchive.open, store=PlainStore()),
             machine=partial(WatchedMachine, process=process, invariants=invariants),
+        )
+
+    def _running_parts(self, process: SimProcess, raft_parts: RaftParts) -> RunningParts:
+        invariants = self.world.invariants
+        return RunningParts(
             raft=WatchedRaft,
+            raft_parts=raft_parts,
             steps=lambda _loop: SimSteps(self._host(process)),
             scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._is_whole),
             fetcher=partial(
@@ -253,7 +260,7 @@ class SimNode:
             step_aside_s=STEP_ASIDE_S,
         )
 
-    def _join(self, process: SimProcess) -> None:
+    def _join(self, process: SimProcess, stored: WatchedFiles) -> None:
         world, loop = self.world, process.loop
         options = self._raft_options(process)
         timing_checker = process.timing_checker = TimingChecker(options, world.invariants.trace, loop.reading)
@@ -286,7 +293,7 @@ class SimNode:
             clock_ns=self._wall_clock_ns,
             cpu_s=lambda: 0.0,
         )
-        process.replica.join(options, parts)
+        process.replica = WatchedReplica(stored, options, self._running_parts(process, parts))
         process.raft = raft = process.replica.raft
         raft.watch_asides(asides.stepping_aside)
         raft.on_propose = partial(self._proposing, process)

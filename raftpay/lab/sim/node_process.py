@@ -20,6 +20,7 @@ from raftpay.raft.node import RaftNode
 from raftpay.raft.transport import PeerEvents
 from raftpay.replica.replica import Replica
 from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine, ReplicaSnapshot
+from raftpay.replica.stored import StoredReplica
 from raftpay.server.node import Node
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.snapshots import SnapshotStore
@@ -77,13 +78,16 @@ class WatchedMachine(LedgerStateMachine):
         return results
 
 
-class WatchedReplica(Replica):
-    """A replica whose parts have the simulator's instrumented types."""
+class WatchedFiles(StoredReplica):
+    """A stored replica whose parts have the simulator's instrumented types."""
 
     journal: WatchedJournal
     hard_state: WatchedHardState
     snapshots: WatchedStore
     archive: WatchedArchive
+
+
+class WatchedReplica(Replica):
     raft: WatchedRaft
     scrubber: WatchedScrubbing
 

@@ -25,7 +25,7 @@ from raftpay.config import (
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables.account_details import GROUP_ACCOUNTS
 from raftpay.raft.state_machine import SnapshotOptions
-from raftpay.replica.replica import ReplicaOptions
+from raftpay.replica.stored import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
 
 CLUSTER: Final = "sim"

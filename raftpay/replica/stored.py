@@ -1,0 +1,107 @@
+"""`StoredReplica` opens one node's journal, snapshots and sealed history, and restores its ledger from them.
+
+It starts nothing, which is all that an offline tool such as `raftpay check --deep` needs. replica.py runs it.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Self
+
+from raftpay.config import HistoryConfig, ScrubConfig
+from raftpay.errors import DiskFullError
+from raftpay.history.archive import Archive
+from raftpay.history.queries import SealedFiles
+from raftpay.ledger import Ledger
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.raft.log import restore_state_machine
+from raftpay.raft.state_machine import SnapshotOptions
+from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.replica.table_files import StoredTables
+from raftpay.storage.disk import Disk
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.marker_files import check_not_diverged
+from raftpay.storage.overlay import SpillDisk
+from raftpay.storage.snapshots import SnapshotStore, has_summaries
+
+logger = logging.getLogger("raftpay.node")
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaOptions:
+    """The settings of a replica. `journal.cluster_id` is the cluster id for all its files, not only for the journal."""
+
+    journal: JournalOptions
+    snapshots: SnapshotOptions = field(default_factory=SnapshotOptions)
+    scrub: ScrubConfig = field(default_factory=ScrubConfig)
+    # The sizes of history's blocks and segments. They must be the same on all nodes, and must never change.
+    sizes: WindowSizes = field(default_factory=WindowSizes)
+    history: HistoryConfig = field(default_factory=HistoryConfig)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredParts:
+    """Holds the functions that open each part, so that the simulator and the offline tools can substitute others."""
+
+    journal: Callable[[Disk, JournalOptions], Journal] = Journal.open
+    hard_state: Callable[[Disk, str], HardStateFile] = HardStateFile.open
+    archive: Callable[..., Archive] = Archive.open
+    snapshots: Callable[[Disk, str], SnapshotStore] = SnapshotStore.open
+    machine: Callable[[Ledger, Archive], LedgerStateMachine] = LedgerStateMachine
+
+
+class StoredReplica:
+    """Owns the ledger and the open files of one data directory."""
+
+    def __init__(self, disk: Disk, options: ReplicaOptions, parts: StoredParts) -> None:
+        self.disk = disk
+        self.options = options
+        cluster_id = options.journal.cluster_id
+        check_not_diverged(disk)
+        with ExitStack() as opened:
+            self.journal = parts.journal(disk, options.journal)
+            opened.callback(self.journal.close)
+            # Open the hard state first. A lost hard state is detected only while the journal has entries, and loading
+            # the snapshot below may empty the journal.
+            self.hard_state = parts.hard_state(disk, cluster_id)
+            self.snapshots = parts.snapshots(disk, cluster_id)
+            self.archive = self._open_archive(parts)
+            opened.callback(self.archive.close)
+            self.tables = StoredTables(self.snapshots.tables, self.archive.read_cache)
+            opened.callback(self.tables.close)
+            self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes, files=self.tables)
+            self.machine = parts.machine(self.ledger, self.archive)
+            restore_state_machine(self.journal, self.snapshots, self.machine)
+            self._opened = opened.pop_all()
+
+    @classmethod
+    def open(cls, disk: Disk, options: ReplicaOptions, parts: StoredParts | None = None) -> Self:
+        """Open the files, and restore the ledger from the newest snapshot. Later entries are not applied yet.
+
+        Raises DivergedLedgerError if the ledger was marked as diverged, DataDirectoryError if a file belongs to another
+        cluster, CorruptionError, FormatVersionError or StorageError. After an error, no file stays open.
+        """
+        return cls(disk, options, parts or StoredParts())
+
+    def _open_archive(self, parts: StoredParts) -> Archive:
+        """Open the sealed history. Missing index and lookup files are rebuilt, in memory if the disk is full."""
+        cluster_id, cache_bytes = self.options.journal.cluster_id, self.options.history.cache_bytes_max
+        # A snapshot names summaries only once the cluster cannot go back to an older release.
+        newest = self.snapshots.newest
+        is_upgraded = newest is not None and has_summaries(newest.header.files)
+        open_archive = partial(parts.archive, cache_bytes=cache_bytes, writes_row_major=is_upgraded)
+        try:
+            return open_archive(self.disk, cluster_id)
+        except DiskFullError as error:
+            logger.warning("no disk space for derived files, keeping them in memory error=%s", error)
+        spill = SpillDisk(self.disk)
+        archive = open_archive(spill, cluster_id)
+        spill.is_spilling = False
+        return archive
+
+    def close(self) -> None:
+        """Close the files. A `Replica` that runs on them must be stopped first."""
+        self._opened.close()
