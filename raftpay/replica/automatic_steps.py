@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftpay.ledger import AuditEvent, Ledger, SetSetting
 from raftpay.protocol.status import AutomaticStep, PauseInfo
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 
 # Automatic steps are audited under this caller name, which no real client can have.
 BY: Final = "(automatic)"
@@ -42,7 +42,7 @@ def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
     return AuditEvent(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
 
 
-def pause_of(replica: Replica) -> PauseInfo | None:
+def pause_of(replica: ReplicatedLedger) -> PauseInfo | None:
     """Return the maintenance pause in force, or None. Its end is judged by a majority's clocks, not by this node's."""
     value = replica.ledger.settings.get(_PAUSE_KEY)
     if not value:
@@ -52,7 +52,7 @@ def pause_of(replica: Replica) -> PauseInfo | None:
     return replace(pause, left_s=left_s) if left_s > 0 else None
 
 
-def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> AuditEvent:
+def pause_event(replica: ReplicatedLedger, seconds: float, *, by: str, reason: str) -> AuditEvent:
     """Return the audit event that pauses automatic steps for `seconds`, or resumes them if 0. Raises ClockError."""
     if not seconds:
         return AuditEvent(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
@@ -60,6 +60,6 @@ def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> Au
     return AuditEvent(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
 
 
-def time_of(replica: Replica) -> int:
+def time_of(replica: ReplicatedLedger) -> int:
     """Return the time that a majority of the nodes' clocks agree on, or the ledger's time if that is unknown."""
     return replica.raft.agreed_ns or replica.ledger.time

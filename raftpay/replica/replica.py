@@ -8,12 +8,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from raftpay.config import ScrubConfig
 from raftpay.errors import DamagedFileError, DiskFullError, EntryFailedError, StorageError
 from raftpay.history.archive import Archive
 from raftpay.history.index.lookup_format import ROW_MAJOR_VERSION
+from raftpay.ledger import Ledger
 from raftpay.ledger.slices import DiskJob, HistoryWait
 from raftpay.raft.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.host import RaftHost
@@ -24,6 +25,7 @@ from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure,
 from raftpay.replica.history_fetcher import HistoryFetcher
 from raftpay.replica.scrubber import Scrubber, ScrubParts
 from raftpay.replica.sealer import Sealer
+from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.replica.stored import StoredReplica
 from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepsDone, StepThread
 from raftpay.storage.marker_files import mark_if_diverged
@@ -86,6 +88,14 @@ class RunningParts:
     steps: StepRunnerFactory = StepThread
     scrubber: Callable[[ScrubConfig, ScrubParts, Callable[[], int]], Scrubber] = Scrubber
     fetcher: Callable[[Archive, RaftNode, BackgroundWorker], HistoryFetcher] = HistoryFetcher
+
+
+class ReplicatedLedger(Protocol):
+    """The part of a `Replica` that most handlers of requests need. It gives no access to files or background work."""
+
+    raft: RaftNode
+    ledger: Ledger
+    machine: LedgerStateMachine
 
 
 class Replica:

@@ -42,7 +42,7 @@ from raftpay.protocol import (
 from raftpay.protocol.status import AutomaticStep
 from raftpay.raft.configurations import new_member
 from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.callers import LOCAL, operations_of, with_current_rights
 from raftpay.server.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
 from raftpay.server.epoch_changer import EpochChanger
@@ -62,7 +62,7 @@ class AdminOperations:
     def __init__(
         self,
         config: ClusterConfig,
-        replica: Replica,
+        replica: ReplicatedLedger,
         group_commit: GroupCommit,
         epoch_changer: EpochChanger,
         refusals: RefusalSender,
@@ -301,7 +301,7 @@ class _AuditedCall(CallProxy):
         super().refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)
 
 
-def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
+def unlogged_steps(replica: ReplicatedLedger) -> list[AutomaticStep]:
     """Return the automatic replacements of voters that have no audit event in the ledger yet, oldest first."""
     steps = []
     for members in replica.raft.configurations[:1]:
@@ -316,7 +316,7 @@ def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
 class AutomationOperations:
     """Implements maintenance pauses, and writes the audit events for automatic replacements of voters."""
 
-    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
         self._replica, self._group_commit = replica, group_commit
         replica.raft.health.on_second.append(self._log_next)
 

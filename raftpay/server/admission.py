@@ -67,12 +67,12 @@ class Admission:
         self._jobs = replica.jobs
         self._enqueue = enqueue
         self._loop = asyncio.get_running_loop()
-        self.history_gate = HistoryGate(replica)
+        self.history_gate = HistoryGate(replica.ledger, replica.archive)
         self.stages: Final[Sequence[Stage]] = (
             ScopeCheck(config, replica.ledger),
             Quotas(config.limits, replica.ledger),
             self.history_gate,
-            ReadAhead(replica, config.limits, priority, small_events_max),
+            ReadAhead(replica.ledger, replica.archive, config.limits, priority, small_events_max=small_events_max),
         )
         # This has the queue of each connection. Queries have another scheduler, so that no write waits behind them.
         self._scheduler = QueryScheduler(self._raft.options.name, self._run_job, priority)

@@ -4,7 +4,7 @@ from typing import Final
 
 from raftpay.config import BackupConfig
 from raftpay.replica.backup_mode import MODE_KEY, SYNCHRONOUS_VERSION
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.protection import Protection
 
 # A leader refuses new writes once an entry has waited for the backup target this much longer than usual.
@@ -14,7 +14,7 @@ _HELD_S_MAX: Final = 2.0
 class BackupMode:
     """Tells the rest of the server about the synchronous backup. `config` is None without a [backup] section."""
 
-    def __init__(self, config: BackupConfig | None, replica: Replica, protection: Protection) -> None:
+    def __init__(self, config: BackupConfig | None, replica: ReplicatedLedger, protection: Protection) -> None:
         self._raft, self._machine, self._ledger = replica.raft, replica.machine, replica.ledger
         self._fence, self._tail = protection.fence, protection.tail
         self._has_lease = config is not None and config.lease_s is not None

@@ -22,9 +22,9 @@ from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call
 from raftpay.wire.fair_share import FairShare
 from raftpay.wire.rpc import encode_in_slices
 
-# Replica is imported only for type checking, so that the in-memory test ledger needs no server libraries.
+# ReplicatedLedger is imported only for type checking, so that the in-memory test ledger needs no server libraries.
 if TYPE_CHECKING:
-    from raftpay.replica.replica import Replica
+    from raftpay.replica.replica import ReplicatedLedger
 
 # A list with more items is encoded in parts, so that it does not delay heartbeats. Only a linked chain is that long.
 _ITEMS_AT_ONCE: Final = 1000
@@ -136,7 +136,7 @@ class ChangeWaiters:
 
     def __init__(
         self,
-        replica: "Replica",
+        replica: "ReplicatedLedger",
         limits: LimitsConfig,
         cursor_epoch: Callable[[], Epoch],
         answer: Callable[[Call, ChangesRequest], None],

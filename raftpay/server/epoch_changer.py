@@ -11,7 +11,7 @@ from raftpay.errors import LeadershipLostError, LedgerClosedError
 from raftpay.ledger import AuditEvent
 from raftpay.ledger.types import LOSSES_VERSION, SETTINGS_VERSION
 from raftpay.replica.epochs import Epoch
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.calls import Call
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.requests import CheckedRequest
@@ -19,7 +19,7 @@ from raftpay.server.write_queue import QueuedWrite
 
 
 class EpochChanger:
-    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
         self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._group_commit, self._proposer = group_commit, group_commit.proposer
         # The Raft term in which this node has proposed the closing entry of a synchronous ledger, or 0.

@@ -7,7 +7,7 @@ their ledger digests after commands, so an idle leader sweeps every few seconds 
 import asyncio
 from typing import Final
 
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.proposer import CommandProposer
 
 # The longest that the timer runs. The due time is then computed again, in case the wall clock was set meanwhile.
@@ -30,7 +30,7 @@ _DISPUTED_INTERVAL_NS: Final = 10**9
 class ExpirySweeper:
     """Makes an idle leader propose an empty command (a sweep) whenever a hold is due to expire."""
 
-    def __init__(self, replica: Replica, proposer: CommandProposer) -> None:
+    def __init__(self, replica: ReplicatedLedger, proposer: CommandProposer) -> None:
         self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._proposer = proposer
         self._loop = asyncio.get_running_loop()

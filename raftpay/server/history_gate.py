@@ -11,16 +11,17 @@ when all earlier commands have been applied.
 
 from collections.abc import Iterable
 
+from raftpay.history.archive import Archive
+from raftpay.ledger import Ledger
 from raftpay.ledger.command_codec import decode_command
 from raftpay.ledger.slices import Slices
-from raftpay.replica.replica import Replica
 from raftpay.server.write_queue import QueuedWrite
 
 
 class HistoryGate:
-    def __init__(self, replica: Replica) -> None:
-        self._archive = replica.archive
-        self._ledger = replica.ledger
+    def __init__(self, ledger: Ledger, archive: Archive) -> None:
+        self._archive = archive
+        self._ledger = ledger
 
     def try_pass(self, write: QueuedWrite) -> bool:
         return not self._archive.is_partial

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from raftpay.errors import LedgerClosedError, NotLeaderError
 from raftpay.protocol.ledger_state import LedgerState
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.backup_mode import BackupMode
 from raftpay.server.protection import HostPort, Protection
 
@@ -111,7 +111,7 @@ RULES: Final = {
 class Lifecycle:
     """Tells whether a running node may take writes and answer reads, based on the state of its ledger."""
 
-    def __init__(self, replica: Replica, protection: Protection, mode: BackupMode, host: HostPort) -> None:
+    def __init__(self, replica: ReplicatedLedger, protection: Protection, mode: BackupMode, host: HostPort) -> None:
         self._raft, self._machine = replica.raft, replica.machine
         self._fence, self._following = protection.fence, protection.following
         self.mode, self._host = mode, host

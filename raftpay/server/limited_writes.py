@@ -15,7 +15,7 @@ from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.protocol import Role
 from raftpay.replica.losses import losses_of
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.account_scope import (
     transfers_in,
 )
@@ -37,7 +37,7 @@ class LimitedWrites:
     """Implements the operations create_accounts, create_transfers and create_transactions."""
 
     def __init__(
-        self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, reads: LinearizableReads
+        self, config: ClusterConfig, replica: ReplicatedLedger, group_commit: GroupCommit, reads: LinearizableReads
     ) -> None:
         self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
         self._group_commit, self._reads = group_commit, reads

@@ -19,7 +19,7 @@ from raftpay.ledger import AuditEvent, CreateTransferResult, Results
 from raftpay.ledger.records import TransactionResults
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.calls import CallProxy, RefusalSender
 from raftpay.server.command_time import CommandTime
 from raftpay.server.lifecycle import Lifecycle
@@ -47,7 +47,7 @@ class CommandProposer:
     def __init__(
         self,
         config: ClusterConfig,
-        replica: Replica,
+        replica: ReplicatedLedger,
         lifecycle: Lifecycle,
         refusals: RefusalSender,
         on_finished: Callable[[list[QueuedWrite], bool], None],

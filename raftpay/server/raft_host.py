@@ -2,7 +2,7 @@
 
 from raftpay.raft.messages import TargetAccess
 from raftpay.replica.automatic_steps import pause_of
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.group_commit import GroupCommit
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.protection import FencePort, ProbePort, TailPort
@@ -13,7 +13,7 @@ class ServerRaftHost:
 
     def __init__(
         self,
-        replica: Replica,
+        replica: ReplicatedLedger,
         fence: FencePort | None,
         tail: TailPort | None,
         probe: ProbePort | None,

@@ -16,9 +16,10 @@ from typing import Final
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import StorageError
+from raftpay.history.archive import Archive
+from raftpay.ledger import Ledger
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import DiskJob, Slices
-from raftpay.replica.replica import Replica
 from raftpay.server.calls import ReleasingCall
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.write_queue import QueuedWrite
@@ -45,10 +46,16 @@ class ReadAhead:
     """Reads the rows of writes whose weight exceeds `small_events_max`. It refuses none."""
 
     def __init__(
-        self, replica: Replica, limits: LimitsConfig, priority: PaymentPriority, small_events_max: int
+        self,
+        ledger: Ledger,
+        archive: Archive,
+        limits: LimitsConfig,
+        priority: PaymentPriority,
+        *,
+        small_events_max: int,
     ) -> None:
-        self._archive = replica.archive
-        self._ledger = replica.ledger
+        self._archive = archive
+        self._ledger = ledger
         self._timeout_s = limits.request_timeout_s
         self._priority = priority
         self._small_events_max = small_events_max

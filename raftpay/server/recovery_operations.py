@@ -47,7 +47,7 @@ from raftpay.protocol.status import AutomaticStep
 from raftpay.replica.automatic_steps import BY, audit_event_of, time_of
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.losses import closing_event, losses_of, skipping_event
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.callers import LOCAL, with_current_rights
 from raftpay.server.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
 from raftpay.server.epoch_changer import EpochChanger
@@ -78,7 +78,7 @@ def admission_event(by: str, lineage: int) -> AuditEvent:
 class LossOperations:
     """Implements the operations that an operator calls after a recovery that may have lost payments."""
 
-    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
         self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
 
     def admit_writes(self, call: Call, _: Request) -> None:
@@ -159,7 +159,7 @@ class EpochOperations:
     def __init__(
         self,
         config: ClusterConfig,
-        replica: Replica,
+        replica: ReplicatedLedger,
         epoch_changer: EpochChanger,
         reads: LinearizableReads,
         refusals: RefusalSender,

@@ -26,7 +26,7 @@ from raftpay.ledger.types import SETTINGS_VERSION, AuditEvent, SetSetting
 from raftpay.protocol import SteerRelayRequest
 from raftpay.protocol.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
 from raftpay.replica.backup_mode import MODE_KEY
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.callers import may_relay
 from raftpay.server.calls import UNAVAILABLE, Call, CallProxy
 from raftpay.server.group_commit import GroupCommit
@@ -56,7 +56,7 @@ def _id(key: str) -> str:
 class RelayTable:
     """Reads the stored state of relay endpoints. It works on any node."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: ReplicatedLedger) -> None:
         self._raft, self._ledger = replica.raft, replica.ledger
         self._machine = replica.machine
 
@@ -125,7 +125,7 @@ class RelayTable:
 class RelayOperations:
     """Handles relays' reports and operators' orders by changing the stored endpoint state. It runs on the leader."""
 
-    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit, fence: FencePort | None) -> None:
         self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
         self._table, self._fence = RelayTable(replica), fence
         # The relay positions that could not be stored in the ledger, by the caller's name and then by setting key.

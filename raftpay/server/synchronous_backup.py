@@ -15,7 +15,7 @@ from raftpay.log import log_line
 from raftpay.protocol import Request
 from raftpay.replica.automatic_steps import BY
 from raftpay.replica.backup_mode import begin_event, end_event
-from raftpay.replica.replica import Replica
+from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.backup_mode import BackupMode
 from raftpay.server.calls import UNAVAILABLE, Call
 from raftpay.server.group_commit import GroupCommit
@@ -35,7 +35,7 @@ class SynchronousBackupOperations:
     def __init__(
         self,
         config: ClusterConfig,
-        replica: Replica,
+        replica: ReplicatedLedger,
         mode: BackupMode,
         group_commit: GroupCommit,
         reads: LinearizableReads,
