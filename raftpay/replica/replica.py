@@ -93,9 +93,14 @@ class RunningParts:
 class ReplicatedLedger(Protocol):
     """The part of a `Replica` that most handlers of requests need. It gives no access to files or background work."""
 
-    raft: RaftNode
-    ledger: Ledger
-    machine: LedgerStateMachine
+    @property
+    def raft(self) -> RaftNode: ...
+
+    @property
+    def ledger(self) -> Ledger: ...
+
+    @property
+    def machine(self) -> LedgerStateMachine: ...
 
 
 class Replica:
