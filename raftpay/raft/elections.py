@@ -21,9 +21,6 @@ from raftpay.raft.read_index import PendingReads
 
 # A learner campaigns only after it has refused this many pre-votes, so that the voters can try to get elected first.
 REFUSALS_MIN: Final = 4
-# A leader of release 0.4.0 marks its heartbeats as busy before long work, during which it sends none. Its followers
-# then wait this many extra election timeouts before they campaign.
-BUSY_TIMEOUT_FACTOR: Final = 4
 _TIMED_OUT: Final = "its election timeout ran out"
 
 
@@ -51,8 +48,6 @@ class Elections:
         self._reason = _TIMED_OUT
         # The event loop has read the messages that arrived before this time. The driver advances it at each tick.
         self.read_until_s = float("inf")
-        # The current term if its leader said in its last heartbeat that it is busy, else None.
-        self._busy_term: int | None = None
         # This node campaigns at this time unless it hears from a leader first. A node that has just started also waits
         # a whole election timeout, which gives an existing leader time to reach it.
         self.deadline_s = 0.0
@@ -71,7 +66,7 @@ class Elections:
         """Restart the election timer with a new random timeout (Raft paper 5.2)."""
         timeouts = self._timeouts
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
-        self.deadline_s = self._now() + timeout_s + (0.0 if self._busy_term is None else self._grace_s)
+        self.deadline_s = self._now() + timeout_s
 
     # ---- long work must not cause an election, because a new leader would have the same work to do
 
@@ -82,17 +77,6 @@ class Elections:
         """
         now_s = self._now()
         return self.read_until_s if now_s - self.read_until_s > self._timeouts.heartbeat_s else now_s
-
-    @property
-    def _grace_s(self) -> float:
-        is_busy = self._busy_term == self._state.term and self._state.leader is not None
-        return BUSY_TIMEOUT_FACTOR * self._timeouts.election_timeout_max_s if is_busy else 0.0
-
-    def note_busy(self, *, is_busy: bool) -> None:
-        """Delay this follower's next election while its leader reports being busy, and undo the delay afterwards."""
-        if is_busy or self._busy_term is not None:
-            grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
-            self.deadline_s += self._grace_s - grace_s
 
     def working(self) -> Outgoing:
         """Return a keep-alive for the leader if this follower is too busy applying entries to answer heartbeats."""
@@ -148,7 +132,6 @@ class Elections:
         self._reads.abandon(None)
         self._leader_contact_s = float("-inf")
         self._reason = f"the leader {self._state.leader} closed its connection"
-        self.note_busy(is_busy=False)
         self._state.forget_leader()  # Stop redirecting clients to that leader.
         if may_campaign:
             self.deadline_s = min(
@@ -251,7 +234,7 @@ class Elections:
 
     def _has_leader(self) -> bool:
         """Return whether this node has recently heard a leader, or leads itself and is answered by a majority."""
-        horizon_s = self.listened_until_s() - self._timeouts.election_timeout_min_s - self._grace_s
+        horizon_s = self.listened_until_s() - self._timeouts.election_timeout_min_s
         is_leading = self._state.role == LEADER and self._membership.is_majority(self._state.heard_since(horizon_s))
         return is_leading or self._leader_contact_s > horizon_s
 

@@ -462,7 +462,6 @@ class Engine:
                 self._progress.leader_found(message.commit_index, self.last_index)
             self.leader_commit_index = message.commit_index
             self.timeouts.follow(message.round_trip_us)
-            self.elections.note_busy(is_busy=message.is_busy)
             self.cross_checks.from_leader(message.note)
             self.membership.watermarks.note(peer, index=message.held_index)
             self._commit_to(self.follower_log.committed(message.commit_index))

@@ -54,7 +54,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     # The highest term and index that the sender has seen on the receiver's disk. If that disk now holds less, it was
     # restored from an old copy.
     known: Watermark = Watermark(0, 0, 0)
-    # False in releases that cannot decode a `Ping`.
+    # False in the releases before 0.3.0, which are refused.
     knows_pings: bool = False
     # The newest command version that the sender's release supports, or 0 if the release is too old to send this. It is
     # above `command_version` while an operator holds back the upgrade.
@@ -157,8 +157,6 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
-    # A leader of release 0.4.0 sets this if its next heartbeat may be late because of slow work. Later ones never do.
-    is_busy: bool = False
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):

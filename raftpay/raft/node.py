@@ -581,8 +581,7 @@ class RaftNode:
 
     def _pinged(self) -> list[str]:
         membership = self._engine.membership
-        heard = (name for name in membership.others if name in membership.heard)
-        return [name for name in heard if membership.hellos[name].knows_pings]
+        return [name for name in membership.others if name in membership.heard]
 
     def _ticked(self) -> None:
         self._handover.tick()

@@ -59,7 +59,7 @@ class HealthMonitor:
     """Measures this node's health, and collects the statistics of its peers.
 
     `tick` must be called every `tick_s`. `cpu_s` and `sent_bytes` return the CPU time used and the bytes sent so far.
-    `pinged` returns the connected peers whose release understands pings. `asides` returns how long ago this node gave
+    `pinged` returns the connected peers. `asides` returns how long ago this node gave
     up leadership for bad health, and whether it should still avoid leading.
     """
 

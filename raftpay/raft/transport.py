@@ -38,6 +38,10 @@ UNKNOWN_CONNECTIONS_MAX: Final = 64
 # The last refusal is remembered for this many node names, so that a node which keeps dialling is logged only once.
 REFUSED_MAX: Final = 100
 # This matches the error for a peer of another protocol version. Other releases parse it, so never reword that error.
+_TOO_OLD: Final = (
+    "runs a release before 0.3.0, which cannot run beside this one. Stop all nodes, upgrade them, and start them "
+    "again. To keep taking payments, upgrade to 0.5.0 first, one node at a time"
+)
 _OTHER_VERSION: Final = re.compile(r"(\S+) speaks version (\d+) of the peer protocol, the caller (\d+)")
 
 
@@ -68,6 +72,8 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
     """
     if hello.version != own.version:
         return f"{own.sender} speaks version {own.version} of the peer protocol, the caller {hello.version}"
+    if not hello.knows_pings:
+        return f"{hello.sender} {_TOO_OLD}"
     if hello.cluster_id != own.cluster_id:
         return (
             f"{own.sender} belongs to cluster {own.cluster_id}, the caller to {hello.cluster_id}: "
@@ -93,6 +99,8 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
 
 def version_problem(reason: str) -> str:
     """Return advice for the operator if a peer refused us because of the protocol version, else ""."""
+    if reason.endswith(_TOO_OLD):
+        return reason
     found = _OTHER_VERSION.fullmatch(reason)
     if found is None:
         return ""
@@ -379,7 +387,10 @@ class PeerTransport:
     def refusal(self) -> str:
         """Return a peer's reason for refusing this node, or "" if none does. A version mismatch is reported first."""
         reasons = [dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal]
-        return next(filter(version_problem, reasons), reasons[0] if reasons else "")
+        too_old = [
+            reason for peer, reason in self._refused.items() if peer in self._peers and reason.endswith(_TOO_OLD)
+        ]
+        return next(filter(version_problem, [*reasons, *too_old]), reasons[0] if reasons else "")
 
     def cut(self, *, to: frozenset[str], senders: frozenset[str]) -> None:
         """Simulate a partition: stop dialling the peers in `to`, and stop reading from `senders`.
@@ -485,6 +496,7 @@ class PeerTransport:
             connection.transport.close()
             return
         connection.peer = message.sender
+        self._refused.pop(message.sender, None)
         connection.decoder.frame_bytes_max = self._options.frame_bytes_max
         self._unknown.discard(connection)
         older = self._incoming.get(message.sender)

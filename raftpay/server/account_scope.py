@@ -23,7 +23,6 @@ from raftpay.ledger import (
     Condition,
     CreateAccounts,
     CreateTransactions,
-    CreateTransferResult,
     CreateTransfers,
     Page,
     Transfer,
@@ -31,7 +30,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
-from raftpay.ledger.rules.permissions import MASKED_RESULTS, is_in_prefix
+from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.rules.transactions import complete_legs
 from raftpay.protocol import Operation, Operations
 from raftpay.server.requests import CheckedRequest
@@ -91,18 +90,6 @@ _USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_C
 _IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
 # A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
 _TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
-
-_R: Final = CreateTransferResult
-# These two tables replace a refusal that would reveal details of another caller's transfer with a vaguer refusal.
-# Either result tells the client that the event can never take effect as sent. From command version 4 on, the ledger
-# makes these replacements itself.
-_OF_FOREIGN_ID: Final[dict[int, int]] = dict.fromkeys(
-    (_R.EXISTS_WITH_DIFFERENT_FLAGS, _R.EXISTS_WITH_DIFFERENT_TARGET_ID, _R.EXISTS_WITH_DIFFERENT_TIMEOUT),
-    _R.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT,
-)
-_OF_FOREIGN_TARGET: Final[dict[int, int]] = dict.fromkeys(
-    (_R.PENDING_TRANSFER_NOT_PENDING, _R.PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT), _R.PENDING_TRANSFER_NOT_FOUND
-)
 
 
 def scope_refusal(name: str, prefix: str, complaint: str) -> str:
@@ -281,22 +268,6 @@ class TransferVisibility:
             if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
                 return f"pay {account_id!r} without PENDING, and not in a chain or as the last transfer of one"
         return ""
-
-    def shown(self, results: bytes) -> bytes:
-        """Return the result codes, replacing each code that would reveal something about another caller's account."""
-        if not any(results):
-            return results
-        return bytes(self._shown(event, result) for event, result in zip(self._events, results, strict=True))
-
-    def _shown(self, event: Transfer, result: int) -> int:
-        target = self._known.get(event.target_id)
-        if not self._is_visible(event.id):
-            result = _OF_FOREIGN_ID.get(result, result)
-        if target is not None and not self._is_visible(target.id):
-            result = _OF_FOREIGN_TARGET.get(result, result)
-        if not is_in_prefix(event.credit_account if target is None else target.credit_account, self._prefix):
-            result = MASKED_RESULTS.get(result, result)
-        return result
 
     def _is_visible(self, transfer_id: str) -> bool:
         return transfer_id in self._known and is_visible_to(self._known[transfer_id], self._prefix)

@@ -69,7 +69,7 @@ class Admission:
         self._loop = asyncio.get_running_loop()
         self.history_gate = HistoryGate(replica.ledger, replica.archive)
         self.stages: Final[Sequence[Stage]] = (
-            ScopeCheck(config, replica.ledger),
+            ScopeCheck(replica.ledger),
             Quotas(config.limits, replica.ledger),
             self.history_gate,
             ReadAhead(replica.ledger, replica.archive, config.limits, priority, small_events_max=small_events_max),

@@ -64,11 +64,6 @@ class ExpirySweeper:
             elif not self._proposer.propose([]):
                 self._set_timer(_RETRY_S, due_ns)
 
-    def sweep_now(self) -> None:
-        """Propose an empty command, unless a command is in flight anyway."""
-        if not self._proposer.in_flight:
-            self._proposer.propose([])
-
     def cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()

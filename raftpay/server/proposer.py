@@ -17,6 +17,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, DiskFullError, LeadershipLostError, NotLeaderError
 from raftpay.ledger import AuditEvent, CreateTransferResult, Results
 from raftpay.ledger.records import TransactionResults
+from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
 from raftpay.replica.replica import ReplicatedLedger
@@ -31,6 +32,8 @@ logger = logging.getLogger("raftpay.node")
 _request_of: Final = attrgetter("request")
 _event_count_of: Final = attrgetter("request.event_count")
 
+# The command version of 0.3.0, the oldest release that can be a peer (raft/transport.py).
+VERSION_MIN: Final = CALLERS_VERSION
 # On a slow link, one extra command is allowed in flight for every 10 ms of network round trip.
 ROUND_TRIP_STEP_US: Final = 10_000
 # With a synchronous backup at least this many commands may be in flight, because each waits for the backup target.
@@ -74,8 +77,10 @@ class CommandProposer:
         """Return the command version for new commands: the newest that every member can apply.
 
         It is never below the ledger's minimum version. A member that is too old for that version stops with an error.
+        Nor is it below VERSION_MIN, because a member that is listed with less is refused until it has been upgraded.
         """
-        return max(self._ledger.version_min, min(self._raft.options.command_version, self._raft.command_version))
+        agreed = min(self._raft.options.command_version, self._raft.command_version)
+        return max(VERSION_MIN, self._ledger.version_min, agreed)
 
     def has_room(self) -> bool:
         """Return whether another command may be in flight. A slow link allows more, to keep the link busy."""

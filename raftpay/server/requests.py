@@ -213,8 +213,6 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     event_count: int
     # The message id of an earlier write that must take effect first. It is not written to the log.
     after: int | None = None
-    # If set, the log gets this function's result and not `encoded`. Its argument is the first event's timestamp.
-    encoded_at: Callable[[int], msgspec.Raw] | None = None
     # The request needs at least this command version, because of the feature named in `feature`.
     version: int = COMMAND_VERSION_MIN
     feature: str = ""
@@ -381,13 +379,12 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
     head = _encoder.encode((time, [None] * len(requests)))
     parts: list[Buffer] = [bytes((version,)), head[: len(head) - len(requests)]]
     for request in requests:
-        own = memoryview(request.encoded if request.encoded_at is None else request.encoded_at(time))
+        own = memoryview(request.encoded)
         is_signed = request.by and version >= CALLERS_VERSION and own[0] == _BATCH_HEAD
         if request.is_repeat:
             parts += b"\x93", _REPEAT_TAGS[own[1]], own[2:], request.by
         else:
             parts += (b"\x93", own[1:], request.by) if is_signed else (own,)
-        time += request.event_count
     return b"".join(parts)
 
 

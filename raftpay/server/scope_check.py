@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.config import KIB, ClusterConfig
+from raftpay.config import KIB
 from raftpay.ledger import Ledger, TransactionRecord, Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.rules.permissions import is_in_prefix, may_target
 from raftpay.ledger.slices import Slices
@@ -24,7 +24,7 @@ from raftpay.server.account_scope import (
     transfers_in,
 )
 from raftpay.server.calls import FORBIDDEN
-from raftpay.server.ownership_marks import MarkedWrite, foreign_hold
+from raftpay.server.ownership_marks import foreign_hold
 from raftpay.server.requests import CheckedRequest
 from raftpay.server.write_queue import QueuedWrite
 
@@ -39,12 +39,10 @@ def screened(ledger: Ledger, request: CheckedRequest, name: str) -> CheckedReque
     return replace(request, doubtful=ledger.screen(request.encoded, name, RESERVED_WORDS))
 
 
-def write_violation(
-    ledger: Ledger, request: CheckedRequest, name: str, prefix: str
-) -> Slices[tuple[str, TransferVisibility]]:
+def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: str) -> Slices[str]:
     """Return why the ledger's state forbids a limited caller these transfers or transactions, or "" if it does not.
 
-    What the check has learnt about the transfers is returned too. It can read the disk.
+    It can read the disk.
     """
     pause = [None] if request.size_bytes > 64 * KIB and request.doubtful != [] else []
     events = [] if request.doubtful == [] else transfers_in(request)
@@ -62,7 +60,7 @@ def write_violation(
         yield from pause
     accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
     complaint = visibility.complaint_about_credits(accounts)
-    return complaint or (yield from _target_violation(ledger, name, visibility.targets(), prefix)), visibility
+    return complaint or (yield from _target_violation(ledger, name, visibility.targets(), prefix))
 
 
 def _refunded_in_trial(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
@@ -98,8 +96,7 @@ def _target_violation(
 class ScopeCheck:
     """Refuses the writes with a `prefix` that their callers may not make."""
 
-    def __init__(self, config: ClusterConfig, ledger: Ledger) -> None:
-        self._config = config
+    def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
 
     def try_pass(self, write: QueuedWrite) -> bool:
@@ -107,9 +104,6 @@ class ScopeCheck:
 
     def check(self, write: QueuedWrite) -> Slices[None]:
         call = write.call
-        complaint, visibility = yield from write_violation(self._ledger, write.request, call.caller.name, write.prefix)
+        complaint = yield from write_violation(self._ledger, write.request, call.caller.name, write.prefix)
         if complaint:
             call.refuse(FORBIDDEN, scope_refusal(call.caller.name, write.prefix, complaint))
-        elif isinstance(call, MarkedWrite):
-            call.shown = visibility.shown
-            write.request = call.try_mark(write.request, self._config) or write.request

@@ -48,6 +48,7 @@ from raftpay.server.backup_mode import BackupMode
 from raftpay.server.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
 from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
 from raftpay.server.change_feed import ChangeWaiters
+from raftpay.server.create_operations import CreateOperations
 from raftpay.server.cursor_epoch import CursorEpoch
 from raftpay.server.epoch_changer import EpochChanger
 from raftpay.server.group_commit import GroupCommit
@@ -57,7 +58,6 @@ from raftpay.server.ledger_queries import NAMED_ACCOUNT as _NAMED
 from raftpay.server.ledger_queries import NO_ACCOUNT as _NONE
 from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.lifecycle import Lifecycle
-from raftpay.server.limited_writes import LimitedWrites
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.protection import HostPort, Protection
 from raftpay.server.query_replies import strip_lineage, with_lineage
@@ -121,7 +121,7 @@ class Service:
         self.epochs = EpochOperations(
             config, replica, self.epoch_changer, self.reads, self._refusals, protection=protection
         )
-        self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
+        self.writes = CreateOperations(replica, self.group_commit, self.reads)
         self.after_loss = LossOperations(replica, self.group_commit)
         self.relays = RelayOperations(replica, self.group_commit, protection.fence)
         self.automation = AutomationOperations(replica, self.group_commit)
@@ -212,8 +212,6 @@ class Service:
         entry = self._ledger.access.get(call.caller.name)
         if entry is not None and "metadata" in entry.withheld:
             call.refuse(FORBIDDEN, f"{entry.name} was granted access without the right to change an account's metadata")
-            return
-        if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
             return
         self.group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
 

@@ -23,7 +23,6 @@ from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from raftpay.config import KIB, MIB
 from raftpay.ledger import Ledger
@@ -58,7 +57,7 @@ class QueuedWrite(Struct, eq=False):
 
     def command_alone(self) -> bytes:
         """Return a command with only this request and an arbitrary time, to find out which rows it needs."""
-        return build_command(1, [replace(with_caller(self.request, self.call.caller.recorded_name), encoded_at=None)])
+        return build_command(1, [with_caller(self.request, self.call.caller.recorded_name)])
 
     @property
     def may_follow(self) -> bool:

@@ -247,7 +247,21 @@ def is_met(line: Line) -> bool:
 
 
 def hello(sender: str, receiver: str, *, members_index: int = 5) -> Hello:
-    return Hello(PROTOCOL_VERSION, CLUSTER, sender, receiver, f"{sender}:1", 7, False, members_index, 1, 1, 1, 1)
+    return Hello(
+        PROTOCOL_VERSION,
+        CLUSTER,
+        sender,
+        receiver,
+        f"{sender}:1",
+        7,
+        False,
+        members_index,
+        1,
+        1,
+        1,
+        1,
+        knows_pings=True,
+    )
 
 
 def check_is_n2(said: Hello) -> None:

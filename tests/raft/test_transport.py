@@ -49,7 +49,9 @@ def hello_from(
     members_index: int = 5,
     bootstrap_id: int = 1,
 ) -> Hello:
-    return Hello(version, cluster, sender, receiver, address, 77, False, members_index, 1, bootstrap_id, 1, 1)
+    return Hello(
+        version, cluster, sender, receiver, address, 77, False, members_index, 1, bootstrap_id, 1, 1, knows_pings=True
+    )
 
 
 @dataclass

@@ -29,8 +29,7 @@ DEADLINE_S: Final = 120
 class Release:
     """payments: its documented module for paying files. needs_bootstrap: its clusters wait for `raftpay found`.
 
-    rolls: its nodes and clients talk to present nodes.
-    has_transactions: and metadata, and the stream of changes.
+    rolls: its nodes run beside present nodes. talks: its clients talk to present nodes.
     hold: what RAFTPAY_HOLD_UPGRADE calls it, if present nodes can go back to it. command_version: of that hold.
     changed: patterns for the facts of its surface that a later release contradicts.
     """
@@ -40,7 +39,7 @@ class Release:
     needs_bootstrap: bool = True
     has_backup: bool = True
     rolls: bool = True
-    has_transactions: bool = False
+    talks: bool = True
     hold: str = ""
     command_version: int = 0
     changed: tuple[str, ...] = ()
@@ -60,6 +59,7 @@ FIRST: Final = Release(
     needs_bootstrap=False,
     has_backup=False,
     rolls=False,
+    talks=False,
     changed=(
         # Programs read a Summary and do not make one.
         r"Summary\(\w+\) is argument",
@@ -67,11 +67,11 @@ FIRST: Final = Release(
 )
 RELEASES: Final = (
     FIRST,
-    Release("ca7468e"),
-    Release("a623c7f"),
-    Release("7b0d09e", has_transactions=True, hold="0.3.0", command_version=4),
-    Release("0b34447", has_transactions=True, hold="0.4.0", command_version=5),
-    Release("cfcc2a0", has_transactions=True, hold="0.5.0", command_version=6),
+    Release("ca7468e", rolls=False),
+    Release("a623c7f", rolls=False),
+    Release("7b0d09e", hold="0.3.0", command_version=4),
+    Release("0b34447", hold="0.4.0", command_version=5),
+    Release("cfcc2a0", hold="0.5.0", command_version=6),
 )
 
 

@@ -10,7 +10,7 @@ import pytest
 from packaging.version import Version
 
 import raftpay
-from raftpay import Account, AccountsQuery, Change, Client, Rejected, Transaction, Transfer, TransferQuery
+from raftpay import AccountsQuery, Change, Client, Transaction, Transfer, TransferQuery
 from raftpay.lab.sim.mirror import LedgerMirror
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay_cli.root import run
@@ -179,7 +179,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
         told = nodes.wait(
             lambda: ((status := nodes.probe("n3")) and status.waits_for) or None, DEADLINE_S, "n3 is silent"
         )
-        assert "which runs an older release" in told
+        assert ("upgrade to 0.5.0 first" if release.talks else "which runs an older release") in told
         nodes.kill("n3")
     nodes.stop_node("n1")
     nodes.stop_node("n2")
@@ -200,7 +200,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
         balances = balances_of(client.list_accounts(AccountsQuery()).items)
     assert by_pyarrow(folder / "export") == by_duckdb(folder / "export") == balances
-    if release.rolls:
+    if release.talks:
         (late_answers,) = old.run(folder, script(folder, "mixed-"))
         del answers[SQL]
         assert lost(release, shapes(answers, "old-"), shapes(late_answers, "mixed-")) == []
@@ -240,12 +240,8 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
         old.run(folder, ["pay_bulk", "again-" if release.hold else ""])
         wait_sealed(nodes, 2 if release.hold else 1)
         for name in nodes.names:
-            if not release.has_transactions:
-                try_new_features(nodes)
-            if release.has_transactions or name != nodes.names[0]:
-                with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
-                    seen += client.changes_page(seen[-1].cursor if seen else "start").items
             with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+                seen += client.changes_page(seen[-1].cursor if seen else "start").items
                 # Payment files ask for the time, which an old leader does not tell.
                 assert client.clock().time / 1e9 == pytest.approx(time.time(), abs=DEADLINE_S)
             before = credited(nodes, "till")
@@ -327,23 +323,6 @@ def upgrade_and_go_back(release: Release, old: Code, nodes: Nodes, target: str) 
 
 
 SALE = Transaction("sale", [Transfer("", "bank", "staff", 9)], metadata={"order": "17"})
-
-
-def try_new_features(nodes: Nodes) -> None:
-    """While a node has the old release, each is refused by name, whoever leads."""
-    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
-        calls = [
-            lambda: client.create_transaction(SALE),
-            lambda: client.create_transfer(Transfer("tagged", "bank", "staff", 1, metadata={"order": "17"})),
-            lambda: client.create_account(Account("tagged", "EUR", metadata={"order": "17"})),
-            lambda: client.update_account("shop", {"tier": "gold"}),
-            lambda: client.changes_page("end"),
-        ]
-        for call in calls:
-            with pytest.raises(Rejected, match="upgrade all nodes") as refused:
-                call()
-            assert refused.value.code == "unsupported"
-        assert client.create_transfer(Transfer("early-refused", "bank", "shop", 1)).reason is None
 
 
 def use_new_features(nodes: Nodes, seen: list[Change], prefixes: list[str]) -> None:

@@ -30,12 +30,12 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.command_codec import encode_events
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.protocol import Role
 from raftpay.server.callers import token_hash
-from raftpay.server.group_commit import GroupCommit
-from raftpay.server.proposer import CommandProposer
-from raftpay.server.requests import build_command, check_single_request
+from raftpay.server.ownership_marks import _mark, _mark_id
+from raftpay.server.requests import CheckedRequest, build_command, check_single_request
 from raftpay.wire.tls import client_tls
 from tests.server.cluster import Client, Cluster, run_scenario, until
 from tests.server.test_admin_operations import level, running
@@ -171,6 +171,7 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
 
     async def scenario() -> None:
         monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 3)
+        monkeypatch.setattr("raftpay.server.proposer.VERSION_MIN", 3)
         async with with_shop(tmp_path) as ledger:
             admin, cluster, token = ledger.admin, ledger.cluster, new_token("old")
             # The log as release 0.1 wrote it: holds and a token, all without marks.
@@ -188,22 +189,14 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
             )
 
             async with await ledger.bearer(token) as old, await ledger.limited("new") as new:
-                await admin.create_transfer(hold("reserve"))
-                assert await results(new, hold("marked"), hold("marked-2"), settle("marked-2")) == [R.CREATED] * 3
+                # Release 0.2.0 put a mark with the caller's prefix in front of each hold.
+                for id_, prefix in (("reserve", ""), ("marked", "shop:")):
+                    time = leader.replica.ledger.time + 1
+                    encoded = b"\x92\x02" + encode_events([_mark(_mark_id(prefix, id_, time + 1)), hold(id_)])
+                    request = CheckedRequest(msgspec.Raw(encoded), len(encoded), 2)
+                    await leader.raft.propose(build_command(time, [request], version=3))
+                # From now on commands have version 4, although the members are still listed with version 3.
                 monkeypatch.undo()
-                for name in list(cluster.nodes):
-                    for early in (
-                        new.create_transfer(refund("funds")),
-                        new.create_transfer(hold("early", F.MAKER_ONLY)),
-                        new.create_transaction(Transaction("early", [hold("")])),
-                        admin.create_account(Account("early", "EUR", metadata={"k": "v"})),
-                        admin.update_account("a", {"k": "v"}),
-                    ):
-                        with pytest.raises(Rejected, match="until every member of the cluster has command version 4"):
-                            await early
-                    await cluster.close_node(cluster.nodes[name])
-                    await cluster.start(name)
-                await until(lambda: all(node.raft.command_version >= 4 for node in cluster.nodes.values()))
 
                 assert await results(new, settle("marked"), refund("funds")) == [R.CREATED] * 2
                 assert await results(old, settle("old", F.POST_PENDING)) == [R.CREATED]
@@ -220,15 +213,6 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
                         await client.create_transfer(event)
                 with pytest.raises(Rejected, match=NOT_THEIRS):
                     await new.create_transaction(Transaction("whole", [settle("reserve")]))
-
-                # The last member reports version 4 while the request waits for its place in the log.
-                submit = GroupCommit.submit
-                monkeypatch.setattr(CommandProposer, "version", 3)
-                monkeypatch.setattr(
-                    GroupCommit, "submit", lambda *args, **more: (monkeypatch.undo(), submit(*args, **more))
-                )
-                with pytest.raises(Rejected, match="until every member of the cluster has command version 4"):
-                    await new.create_transaction(Transaction("unchecked", [settle("reserve")]))
 
     run_scenario(scenario)
 

@@ -30,7 +30,9 @@ def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int)
 
     def attach(name: str) -> SimLinks:
         def hello(peer: str) -> Hello:
-            return Hello(PROTOCOL_VERSION, "sim", name, peer, "sim:1", 1, False, 0, 1, 1, 1, 1, Watermark(0, 0, 0))
+            return Hello(
+                PROTOCOL_VERSION, "sim", name, peer, "sim:1", 1, False, 0, 1, 1, 1, 1, Watermark(0, 0, 0), True
+            )
 
         loop = NodeLoop(schedule, rate=1.0, offset_s=0.0)  # type: ignore[abstract]
         events = PeerEvents(hello, heal, lambda _, message: heard.append(message), *[lambda _peer: None] * 4)
