@@ -189,7 +189,7 @@ def call(
                 if answer.error is not None:
                     raise ProtocolError(f"{address} refuses: {answer.error.message}")
             return _response(connection, operation, request, deadline)
-    except ssl.SSLEOFError:
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
         return None
     except ssl.SSLError as error:
         raise ProtocolError(f"no secure connection to {address}: {explain(error)}") from error
