@@ -50,6 +50,8 @@ _OVERLAP_MAX: Final = 65_536
 _BLOCK_ENTRIES_MAX: Final = 1 << 20
 # The search for a folder's oldest block goes back this many entries at a time.
 _STEP_ENTRIES: Final = 100_000
+# A log that is kept from no later than this entry has few enough delete markers to be listed from its start.
+_YOUNG_ENTRIES_MAX: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +176,11 @@ class BackupLog:
         """Yield the tail from its oldest block on. The log is kept from entry `oldest`, and reaches to about `end`."""
         is_growing = self._store.list(self._tail, after=_sharded(max(0, end - _STEP_ENTRIES)), limit=1)
         return self.tail(self._beginning(self._tail, _sharded, end if is_growing else oldest))
+
+    def has_expired_start(self, oldest: int) -> bool:
+        """Return whether the log's first entries are gone. `oldest` is the index of the oldest snapshot."""
+        beginning = self._beginning(self._chained, _sharded, oldest)
+        return self._beginning(self._unchained, _padded, beginning) > _YOUNG_ENTRIES_MAX
 
     def _beginning(self, folder: str, name_of: Callable[[int], str], near: int) -> int:
         """Return an index shortly before the folder's oldest block, going back from `near` until a step finds none."""

@@ -425,7 +425,9 @@ class _EarlierHistory:
         # Nodes take their snapshots at different entries, so the best one may be named by a neighbouring state.
         near = self.states.around(self.states.first(lambda state: state.start <= start_max), _NEWEST_STATES)
         start = max((state.start for state in near if state.start <= start_max), default=0)
-        blocks = self.backups.log(self.newest.cluster_id, self.newest.bootstrap_id).between(start, last)
+        log = self.backups.log(self.newest.cluster_id, self.newest.bootstrap_id)
+        oldest = min((state.start for state in near), default=0)
+        blocks = [] if oldest > start_max and log.has_expired_start(oldest) else log.between(start, last)
         return replace(self.newest, states=_in_order([*near, *self.states.of_entries(start, last)]), blocks=blocks)
 
     def oldest_states(self) -> list[SavedState]:

@@ -11,6 +11,7 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.retention import expire, expire_tails
 from raftpay.backup.stores.bucket import BucketStore
 from raftpay.backup.stores.store import abandoned_parts, part_name
+from raftpay.errors import Rejected
 from raftpay.lab.sim.object_store import SimRequests, StoreRoute
 from raftpay.lab.sim.runtime import SimScheduler
 from raftpay.storage.journal import Entry
@@ -83,3 +84,44 @@ def test_listing_verifying_and_expiring_pass_few_markers_and_miss_nothing(bucket
     log = backups.log(*KEY)
     assert next(log.chained(0)).first == backups.history(*KEY).states[0].start + 1
     assert next(log.tail(0)).first == END - ENTRIES_A_DAY + 1
+
+
+def test_a_restore_passes_no_marker_of_the_log_and_few_if_its_point_has_expired(
+    bucket: VersionedBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog, "_YOUNG_ENTRIES_MAX", ENTRIES_A_DAY)
+    backups = BackupRepository(BucketStore(bucket, "s3://b"))
+    history = backups.history(*KEY, is_whole=False)
+    oldest = backups.oldest_start(history)
+
+    assert [history.recipe(index).index for index in (END, oldest + 1)] == [END, oldest + 1]
+    assert {folder for folder, count in bucket.passed.items() if count > 1} <= {"states"}
+    with pytest.raises(Rejected, match="entry 1 is in no backup"):
+        history.recipe(oldest - 1)
+    assert bucket.passed["log-pay-1-7.2"] <= 2 * ENTRIES_A_DAY
+
+
+@pytest.mark.parametrize("young_entries", [10, 1000])
+def test_a_log_that_precedes_the_oldest_snapshot_is_restored(monkeypatch: pytest.MonkeyPatch, young_entries: int):
+    monkeypatch.setattr(catalog, "_STEP_ENTRIES", 10)
+    monkeypatch.setattr(catalog, "_YOUNG_ENTRIES_MAX", young_entries)
+    backups = BackupRepository(BucketStore(VersionedBucket(), "s3://b"))
+    # A young log is found even beyond a gap.
+    for index in range(1, 101 if young_entries < 100 else 21):
+        put_log(backups, index, index)
+    put_state(backups, FIRST_DAY, 100, 100)
+
+    assert backups.history(*KEY, is_whole=False).recipe(15).index == 15
+
+
+def test_a_gap_longer_than_a_step_hides_no_block_that_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog, "_STEP_ENTRIES", 10)
+    backups = BackupRepository(BucketStore(VersionedBucket(), "s3://b"))
+    for start in (100, 500):
+        put_state(backups, FIRST_DAY, start, start)
+        put_log(backups, start - 30, start + 40)
+    history, log = backups.history(*KEY, is_whole=False), backups.log(*KEY)
+
+    assert [block.last for page in log.pages(backups.oldest_start(history)) for block in page] == [140, 540]
+    assert backups.measure(history)[1] == [(141, 469)]
+    assert (history.recipe(120).index, history.end, log.head(5000).last) == (120, 540, 540)
