@@ -132,10 +132,8 @@ class LogShipper:
         self._progress = LogShipperProgress()
         self.verifications = VerificationMonitor(target)
         # Snapshots are shipped by separate workers, so that a long upload does not delay the log.
-        self._worker, self._snapshot_shipper = (
-            StoreWorker(target.replica, target.environment.threads),
-            SnapshotShipper(target, name, self._progress),
-        )
+        self._worker = target.new_worker()
+        self._snapshot_shipper = SnapshotShipper(target, name, self._progress)
 
     def start(self) -> None:
         interval_s = min(self._target.config.interval_s, self._lease_s / _LEASE_ROUNDS)

@@ -71,9 +71,9 @@ class TailShipper:
         self._shipping = shipping
         self._target, self._replica, self._raft = target, target.replica, target.replica.raft
         self._now_s = asyncio.get_running_loop().time
-        self._workers = [StoreWorker(target.replica, target.environment.threads) for _ in range(BLOCKS_IN_FLIGHT_MAX)]
+        self._workers = [target.new_worker() for _ in range(BLOCKS_IN_FLIGHT_MAX)]
         self._idle = list(self._workers)
-        self._marking = StoreWorker(target.replica, target.environment.threads)
+        self._marking = target.new_worker()
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._session: _Session | None = None
         self._retry_s = 0.0

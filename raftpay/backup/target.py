@@ -12,7 +12,7 @@ from raftpay.backup.clocks import Clocks
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
 from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
-from raftpay.backup.worker import StoreWorker
+from raftpay.backup.worker import PaymentCalls, RepeatingWorker, StoreWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
 from raftpay.replica.replica import Replica
@@ -29,8 +29,8 @@ _ROUND_TRIPS_KEPT: Final = 3
 class BackupTarget:
     """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    Only `is_used`, `put`, `block_writer`, `clocks` and the round trip may be used on the event loop. The other methods
-    block on the store, and raise the same errors as `open_backups`.
+    Only the attributes, the properties, `new_worker`, `put` and `block_writer` may be used on the event loop. The other
+    methods block on the store, and raise the same errors as `open_backups`.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
@@ -40,6 +40,11 @@ class BackupTarget:
         self._may_write = False
         self._identity, self._noting = "", threading.Lock()
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
+        self.payment_calls = PaymentCalls()
+
+    def new_worker(self) -> StoreWorker:
+        """Return a worker for calls that payments may wait for. They must be safe to repeat."""
+        return RepeatingWorker(self.replica, self.environment.threads, self.payment_calls)
 
     @property
     def round_trip_s(self) -> float:

@@ -3,19 +3,24 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from raftpay.errors import ConfigError, DamagedFileError, StorageError
 from raftpay.log import log_line
 from raftpay.replica.replica import Replica
-from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, call_unguarded, pause
+from raftpay.storage.background import StepRunner, StepRunnerFactory, pause
 
 logger = logging.getLogger("raftpay.node")
 
 _STEP_S: Final = 0.05
 # `lasting_problem` reports a failure only after this many seconds, so that a brief outage of the store is ignored.
 _LASTING_S: Final = 5.0
+# A call for which payments wait is first repeated after this time.
+_PATIENCE_S: Final = 4.0
+# Such a call counts as hung after twice the time of the longest one that has ended, but within these limits.
+_HUNG_S_MIN: Final = 10.0
+_HUNG_S_MAX: Final = 120.0
 
 T = TypeVar("T")
 
@@ -30,12 +35,33 @@ async def sleep_unless(seconds: float, is_awaited: Callable[[], bool]) -> None:
             return
 
 
+def _submit(thread: StepRunner, work: Callable[[], T], outcome: asyncio.Future[T]) -> None:
+    """Run `work` on the thread, and give its result or error to `outcome`, unless that is done by then."""
+    results: list[T] = []
+
+    def steps() -> Iterator[None]:
+        try:
+            results.append(work())
+        except ConfigError as error:
+            raise StorageError(str(error)) from error
+        yield
+
+    def done(error: StorageError | None) -> None:
+        if outcome.done():
+            return
+        if error is None:
+            outcome.set_result(results[0])
+        else:
+            outcome.set_exception(error)
+
+    thread.submit(steps(), done)
+
+
 class StoreWorker:
     """Runs one background job of a node, with an asyncio task and a thread for blocking calls to the object store."""
 
     def __init__(self, replica: Replica, threads: StepRunnerFactory) -> None:
         self._replica, self._thread = replica, threads(asyncio.get_running_loop())
-        self._background = BackgroundWorker(replica.disk, self._thread, 0, call_unguarded)
         self._tasks: list[asyncio.Task[None]] = []
         # The reason why the job's last round failed, or "" if it succeeded.
         self.problem = ""
@@ -49,19 +75,9 @@ class StoreWorker:
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` on this worker's thread and return its result. Raises StorageError."""
-        results: list[T] = []
-
-        def steps() -> Iterator[None]:
-            try:
-                results.append(work())
-            except ConfigError as error:
-                raise StorageError(str(error)) from error
-            yield
-
-        error = await self._background.finish(steps())
-        if error is not None:
-            raise error
-        return results[0]
+        outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        _submit(self._thread, work, outcome)
+        return await outcome
 
     def begin(self, duty: Coroutine[None, None, None]) -> None:
         self._tasks.append(asyncio.create_task(duty))
@@ -98,3 +114,65 @@ class StoreWorker:
                 await task
         # The thread is abandoned and not joined, because the node must be able to exit even if the store hangs.
         self._thread.leave()
+
+
+class PaymentCalls:
+    """Times one node's calls to the store for which payments may wait, to tell a hung call from a slow one."""
+
+    def __init__(self) -> None:
+        self._now_s = asyncio.get_running_loop().time
+        # When each call in progress began, oldest first.
+        self._began_s: list[float] = []
+        self._longest_s = 0.0
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        began_s = self._now_s()
+        self._began_s.append(began_s)
+        try:
+            yield
+        finally:
+            self._began_s.remove(began_s)
+            self._longest_s = max(self._longest_s, self._now_s() - began_s)
+
+    @property
+    def has_hung_call(self) -> bool:
+        """Whether a call is overdue. The limit grows, so that leaders do not rotate over a call that is always slow."""
+        limit_s = min(_HUNG_S_MAX, max(_HUNG_S_MIN, 2 * self._longest_s))
+        return bool(self._began_s) and self._now_s() - self._began_s[0] > limit_s
+
+
+class RepeatingWorker(StoreWorker):
+    """A worker whose calls must be safe to run twice at once: a late one is repeated on a new thread.
+
+    The first attempt to end counts, so a slow call still ends. The wait doubles each time, so a mounted folder that
+    hangs for a day costs fifteen threads.
+    """
+
+    def __init__(self, replica: Replica, threads: StepRunnerFactory, calls: PaymentCalls) -> None:
+        super().__init__(replica, threads)
+        self._threads = threads
+        self._calls = calls
+
+    async def run(self, work: Callable[[], T]) -> T:
+        loop = asyncio.get_running_loop()
+        outcome: asyncio.Future[T] = loop.create_future()
+        replaced: list[StepRunner] = []
+        timer: asyncio.TimerHandle
+
+        def repeat(waited_s: float) -> None:
+            nonlocal timer
+            replaced.append(self._thread)
+            self._thread = self._threads(loop)
+            _submit(self._thread, work, outcome)
+            timer = loop.call_later(2 * waited_s, repeat, 2 * waited_s)
+
+        timer = loop.call_later(_PATIENCE_S, repeat, _PATIENCE_S)
+        _submit(self._thread, work, outcome)
+        try:
+            with self._calls.timed():
+                return await outcome
+        finally:
+            timer.cancel()
+            for thread in replaced:
+                thread.leave()

@@ -23,7 +23,7 @@ from raftpay.backup.clocks import LeaseTime, LoopTime
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.target import BackupTarget
-from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.backup.worker import sleep_unless
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.protocol.relays import ClusterLease
@@ -74,7 +74,7 @@ class Fence(ABC):
         self._clocks = target.clocks
         self._raft = target.replica.raft
         self._machine = target.replica.machine
-        self._worker = StoreWorker(target.replica, target.environment.threads)
+        self._worker = target.new_worker()
         self._succession = Succession.UNKNOWN
         self._successor_id: int | None = None
         self._term: _PolledTerm | None = None

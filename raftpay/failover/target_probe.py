@@ -1,6 +1,7 @@
 """Probes the backup target from every node while the leader's payments wait for it.
 
-A probe does on a small scale what a leader must do: it looks for a successor, and stores an object. It has two uses:
+A probe does on a small scale what a leader must do: it looks for a successor, and stores an object. It fails while
+one of this node's real calls hangs. It has two uses:
 
 1. The nodes report their results to each other. All run the same probe, so the leader can tell whether another node
    would do better (raft/handover.py).
@@ -15,7 +16,7 @@ from typing import Final
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.stores.store import ObjectStore, part_name, parts_written_by
 from raftpay.backup.target import BackupTarget
-from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.backup.worker import sleep_unless
 from raftpay.errors import StorageError
 from raftpay.failover.fence import Fence
 from raftpay.raft.messages import TargetAccess
@@ -47,7 +48,7 @@ class TargetProbe:
         self._raft = target.replica.raft
         self._machine = target.replica.machine
         self._now_s = asyncio.get_running_loop().time
-        self._worker = StoreWorker(target.replica, target.environment.threads)
+        self._worker = target.new_worker()
         self._began_s = 0.0
         self._passed_count = 0
         self._is_in_doubt = False
@@ -98,6 +99,8 @@ class TargetProbe:
         if not self._target.config.lease_s and not self._machine.synchronous_term:
             # Such a leader needs nothing more from the target once it has seen it.
             return self._fence.has_seen_target
+        if self._target.payment_calls.has_hung_call:
+            return False
         return await self._worker.run(self._look_and_store)
 
     def _look_and_store(self) -> bool:
