@@ -2,7 +2,8 @@
 
 Responses are matched to requests by message id, so they may arrive in any order. A stopped process keeps its sockets
 open for ever, so a connection counts as lost if nothing arrives for `silence_s_max` while a response is due. After a
-shorter silence, leader_probe.py already asks the other nodes whether there is a new leader.
+shorter silence, leader_probe.py already asks the other nodes whether there is a new leader. Halfway, the
+client repeats its handshake: a node that answers it is only slow, as with a slow synchronous backup.
 
 Each connection begins with a greeting, a handshake in which the node says which ledger it serves (see live_ledger.py).
 """
@@ -32,6 +33,9 @@ GREET_EVERY_S: Final = 5.0
 # How long a search for the live ledger waits for nodes to answer. Its result is then reused for the same time.
 SEARCH_S: Final = 0.75
 _TICK_S: Final = 0.001
+# A node that has answered nothing but handshakes for this many times `silence_s_max` is sent no more of them.
+_PINGED_SILENCES_MAX: Final = 4
+_GREET: Final = Operations.greet.name
 
 # The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
 ReplyOrError = RpcResponse | ConnectionError
@@ -55,6 +59,8 @@ class SilenceTimeouts:
     # `on_silence` is called with the connection after each interval of this length without data.
     suspicion_s: float
     on_silence: Callable[["Connection"], None]
+    # `ping` is called halfway through `silence_s_max`, and sends a handshake.
+    ping: Callable[["Connection"], None]
 
 
 class Connection(asyncio.Protocol):
@@ -76,6 +82,9 @@ class Connection(asyncio.Protocol):
         self._held: dict[int, asyncio.TimerHandle] = {}
         # The loop time at which the node's current silence began: when it last sent bytes, or a response became due.
         self._heard_at = 0.0
+        # The same without the replies to handshakes, and the message id of the latest handshake.
+        self._served_at = 0.0
+        self._greeting_id = 0
         self._watchdog: asyncio.TimerHandle | None = None
         # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
         self._close_reason = ""
@@ -98,6 +107,8 @@ class Connection(asyncio.Protocol):
             raise ConnectionError(f"{UNANSWERED_MAX} requests are unanswered on this connection")
         self._last_id = self._last_id % MESSAGE_ID_MAX + 1
         data = encode_request(self._last_id, method, params)
+        if method == _GREET:
+            self._greeting_id = self._last_id
         if wait_s:
             self._held[self._last_id] = self._loop.call_later(wait_s, self._fall_due, self._last_id)
         else:
@@ -124,7 +135,7 @@ class Connection(asyncio.Protocol):
     def _expect(self) -> None:
         """Start timing the node's silence, unless a response is already due on this connection."""
         if len(self._unanswered) == len(self._held):
-            self._heard_at = self._loop.time()
+            self._heard_at = self._served_at = self._loop.time()
             if self._watchdog is None:
                 self._watchdog = self._loop.call_later(self._timeouts.suspicion_s, self._watch)
 
@@ -225,6 +236,8 @@ class Connection(asyncio.Protocol):
             raise ProtocolError(f"a node answered request {message.message_id}, which is not open")
         if message.message_id in self._held:
             self._held.pop(message.message_id).cancel()
+        if message.message_id != self._greeting_id:
+            self._served_at = self._heard_at
         on_reply(message)
 
     def _watch(self) -> None:
@@ -237,6 +250,8 @@ class Connection(asyncio.Protocol):
         if silent_s >= timeouts.silence_s_max:
             self.abort(f"no byte came for {timeouts.silence_s_max:g} s")
             return
+        if self._is_ping_due(silent_s):
+            timeouts.ping(self)
         next_s = timeouts.suspicion_s
         if silent_s >= timeouts.suspicion_s:
             timeouts.on_silence(self)
@@ -245,6 +260,11 @@ class Connection(asyncio.Protocol):
         # A rounding error can leave a remainder so small that the loop's clock would never pass it.
         next_s = max(_TICK_S, min(next_s, timeouts.silence_s_max - silent_s))
         self._watchdog = self._loop.call_later(next_s, self._watch)
+
+    def _is_ping_due(self, silent_s: float) -> bool:
+        limit_s = self._timeouts.silence_s_max
+        is_hopeless = self._loop.time() - self._served_at > _PINGED_SILENCES_MAX * limit_s
+        return silent_s >= limit_s / 2 and self._greeting_id not in self._unanswered and not is_hopeless
 
 
 class ConnectionPool:
@@ -369,6 +389,11 @@ class ConnectionPool:
         others = [one for one in self._addresses() if one not in covered and one not in self.known.clusters.former]
         for address in connected + ([others[turn % len(others)]] if others else []):
             self._greet_again(address)
+
+    def ping(self, connection: Connection) -> None:
+        """Give a silent node the chance to show that it is alive."""
+        if connection.is_open and self._open.get(connection.address) is connection:
+            self._greet_again(connection.address)
 
     def _greet_again(self, address: str) -> asyncio.Future[Any]:
         """Repeat the handshake with a node, connecting first if necessary. Return a future for its completion.

@@ -104,7 +104,10 @@ class ClientSession:
         self.loop: Final = asyncio.get_running_loop()
         self.process: Final = os.getpid()
         timeouts = SilenceTimeouts(
-            silence_s_max, SUSPICION_S, on_silence=lambda silent: self.leader_probe.begin(silent)
+            silence_s_max,
+            SUSPICION_S,
+            on_silence=lambda silent: self.leader_probe.begin(silent),
+            ping=lambda silent: self.connections.ping(silent),
         )
         self.connections: Final = connect(timeouts)
         self.connections.on_greeting = partial(router.follow, self.connections.known.clusters)

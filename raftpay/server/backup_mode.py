@@ -47,6 +47,11 @@ class BackupMode:
     def waits_for_target(self) -> bool:
         return bool(self.refusal) and not (self._tail is not None and self._tail.has_found_fork)
 
+    def extra_timeout_s(self) -> float:
+        """Return how much longer than `request_timeout_s` a write may take, at the target's present speed."""
+        # A write waits for the commands in flight, and then for its own.
+        return 2 * self._tail.usual_wait_s if self._tail is not None and self._machine.synchronous_term else 0.0
+
     def _is_stalled(self) -> bool:
         held_s = self._raft.gate.held_s
         if held_s <= _HELD_S_MAX or self._raft.role != "leader":

@@ -69,11 +69,20 @@ NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by t
 
 
 class WriteDeadlines:
-    """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log."""
+    """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log.
+
+    `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present.
+    """
 
     def __init__(
-        self, queue: WriteQueue, proposer: CommandProposer, timeout_s: float, on_checked: Callable[[], None]
+        self,
+        queue: WriteQueue,
+        proposer: CommandProposer,
+        timeout_s: float,
+        extra_s: Callable[[], float],
+        on_checked: Callable[[], None],
     ) -> None:
+        self._extra_s = extra_s
         self._queue, self._proposer, self._timeout_s, self._on_checked = queue, proposer, timeout_s, on_checked
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -85,7 +94,11 @@ class WriteDeadlines:
 
     @property
     def has_overdue_command(self) -> bool:
-        return any(batch and batch[0].deadline < self._loop.time() for batch in self._proposer.in_flight.values())
+        now = self._loop.time()
+        return any(
+            batch and batch[0].deadline < now and batch[0].deadline + self._extra_s() < now
+            for batch in self._proposer.in_flight.values()
+        )
 
     def cancel(self) -> None:
         if self._timer is not None:
@@ -93,7 +106,9 @@ class WriteDeadlines:
 
     def _refuse_overdue(self) -> None:
         self._timer = None
-        now, limit = self._loop.time(), f"{self._timeout_s} s (request_timeout_s)"
+        extra_s = self._extra_s()
+        now = self._loop.time() - extra_s
+        limit = f"{self._timeout_s} s (request_timeout_s)"
         deadlines: list[float] = []
         for write in self._proposer.unanswered_writes():
             if write.deadline > now:
@@ -105,7 +120,9 @@ class WriteDeadlines:
         if (next_deadline := self._queue.next_deadline) is not None:
             deadlines.append(next_deadline)
         if deadlines:
-            self._timer = self._loop.call_at(max(min(deadlines), now + _DEADLINE_INTERVAL_S), self._refuse_overdue)
+            # Look again within `timeout_s` in any case, because the target may speed up.
+            due_s = max(min(deadlines), now + _DEADLINE_INTERVAL_S) + extra_s
+            self._timer = self._loop.call_at(min(due_s, self._loop.time() + self._timeout_s), self._refuse_overdue)
         self._on_checked()
 
 
@@ -132,7 +149,13 @@ class GroupCommit:
         )
         self.proposer = CommandProposer(config, replica, lifecycle, refusals, self._on_finished)
         self.sweeper = ExpirySweeper(replica, self.proposer)
-        self.deadlines = WriteDeadlines(self._queue, self.proposer, config.limits.request_timeout_s, self._tell_drained)
+        self.deadlines = WriteDeadlines(
+            self._queue,
+            self.proposer,
+            config.limits.request_timeout_s,
+            lifecycle.mode.extra_timeout_s,
+            self._tell_drained,
+        )
         self.pacing = WriteThrottle(replica.ledger, priority, self._queue.small_events_max, host.memory_free_bytes)
         self._throttle_timer: asyncio.TimerHandle | None = None
         # Writes are paused while the archiving of history catches up. This timer ends the pause.

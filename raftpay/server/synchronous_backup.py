@@ -110,14 +110,15 @@ class SynchronousBackupOperations:
             self._answering = asyncio.create_task(self._answer_waiting(fence))
 
     async def _answer_waiting(self, fence: FencePort) -> None:
-        timeout_s = self._config.limits.request_timeout_s
         while self._waiting:
+            # The upload and the checks that follow it take as many requests as two synchronous payments.
+            timeout_s = self._config.limits.request_timeout_s + (2 * self._tail.usual_wait_s if self._tail else 0.0)
             calls, self._waiting, index, problem = self._waiting, [], self._raft.applied_index, ""
             try:
                 async with asyncio.timeout(timeout_s):
                     await fence.wait_until_backed_up(index)
             except TimeoutError:
-                problem = f"the backup target has not taken the log within {timeout_s:g} s: see `raftpay status`"
+                problem = f"the backup target has not taken the log within {timeout_s:.3g} s: see `raftpay status`"
             except StorageError as error:
                 problem = str(error)
             for call in calls:

@@ -4,10 +4,12 @@ import asyncio
 import itertools
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from raftpay.client.core import SILENCE_S_MAX
+from raftpay.config import LimitsConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown
 from raftpay.failover.fence import LeasedFence
 from raftpay.lab.sim.client_history import ClientHistory
@@ -15,9 +17,10 @@ from raftpay.lab.sim.clients import ClientProcess
 from raftpay.lab.sim.lasting_faults import LastingFaults
 from raftpay.lab.sim.node import leader_of
 from raftpay.lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay.lab.sim.runtime import SimSteps
 from raftpay.lab.sim.settings import client_address
 from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
-from raftpay.ledger import Account
+from raftpay.ledger import Account, CreateAccountResult
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
 from raftpay.server.lifecycle import Lifecycle
 from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
@@ -142,6 +145,56 @@ def test_a_leader_that_is_cut_off_hands_over_to_the_one_node_that_is_not(is_sync
         assert primary.longest_pause_s(18.0) < 10.0
         assert primary.leader is able
         assert primary.term == term + 1
+
+
+def hanging(name, hung, *, is_lasting):
+    """Make the next call of the function with this name hang for ever, and perhaps all later ones of the same node."""
+
+    def submit(right, thread, steps, done):
+        work = steps.gi_frame.f_locals.get("work")
+        is_named = getattr(getattr(work, "func", work), "__qualname__", "") == name
+        if is_named and (not hung or (is_lasting and thread._host is hung[0]._host)):
+            hung.append(thread)
+        if thread not in hung:
+            right(thread, steps, done)
+
+    return taken_out([Around(SimSteps.submit, submit)])
+
+
+@pytest.mark.parametrize(("is_synchronous", "name"), [(True, "TailShipper._look"), (False, "Fence._watch")])
+@pytest.mark.parametrize(("is_lasting", "pause_s", "elections"), [(False, 6.0, 0), (True, 18.0, 1)])
+def test_a_call_that_hangs_is_repeated_and_if_that_hangs_too_another_node_leads(
+    is_synchronous, name, is_lasting, pause_s, elections
+):
+    hung = []
+    with writing(is_synchronous=is_synchronous) as primary, hanging(name, hung, is_lasting=is_lasting):
+        term = primary.term
+
+        assert primary.longest_pause_s(pause_s + 8.0) < pause_s
+        assert hung
+        assert primary.term == term + elections
+
+
+def test_with_default_timeouts_a_slow_payment_needs_only_one_attempt():
+    results = []
+
+    async def write(client, name):
+        for number in itertools.count():
+            began_s = primary.run.schedule.now_s
+            outcomes = await client.create_accounts([Account(f"{name}-{number}", "EUR")], deadline_s=10.0)
+            results.append((outcomes[0].result, primary.run.schedule.now_s - began_s))
+
+    with writing(lease_s=8.0) as primary:
+        primary.route.latency_s = 2.0
+        primary.run._wait(16.0)
+        for port in range(10, 18):
+            program = primary.program(f"127.0.0.3:{port}")
+            program.begin(partial(write, program.client, port))
+            primary.run._wait(0.1)
+        primary.longest_pause_s(20.0)
+
+    assert {result for result, _ in results} == {CreateAccountResult.CREATED}
+    assert max(took_s for _, took_s in results) > LimitsConfig().request_timeout_s > SILENCE_S_MAX
 
 
 def test_reads_go_on_until_the_lease_ends_although_a_payment_waits():
