@@ -54,7 +54,10 @@ class LocalClusterError(RaftpayError):
 
 
 class LedgerClosedError(RaftpayError):
-    """The ledger is read-only, because it was restored and has not been opened for writes. Nothing was written."""
+    """This cluster takes no writes now, and nothing was written. The message says why.
+
+    It may be a standby, restored but not opened, replaced, without its lease, or short of members or files.
+    """
 
 
 class StorageError(RaftpayError):
