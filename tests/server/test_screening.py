@@ -161,7 +161,7 @@ class World:
         prefix, verdicts = self.ledger.access[name].accounts, []
         for one in (request, after := screened(self.ledger, request, name)):
             complaint = scope_violation(operation, HANDLERS[operation].uses, one, prefix)
-            verdicts.append(complaint or run_slices(write_violation(self.ledger, one, name, prefix))[0])
+            verdicts.append(complaint or run_slices(write_violation(self.ledger, one, name, prefix)))
         assert verdicts[0] == verdicts[1], (name, events)
         way = "Python" if after.doubtful is None else "partly" if after.doubtful else "compiled"
         self.counts[f"{way} {'refused' if verdicts[0] else 'passed'}"] += 1
