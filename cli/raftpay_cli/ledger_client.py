@@ -14,7 +14,7 @@ from raftpay.admin.discovery import ledger_addresses, try_status
 from raftpay.app.views import names_of
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, TransactionRecord, TransferRecord
-from raftpay.ledger.results import Result, repeat_sentence, spends_id
+from raftpay.ledger.results import Result
 from raftpay.ledger.types import AccountFlag, TransferFlag
 from raftpay_cli.amounts import use_units
 from raftpay_cli.exits import ExitCode
@@ -103,36 +103,31 @@ def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]
     }
 
 
-def _sentence(result: Result, *, is_repeat: bool) -> str:
-    return repeat_sentence(result) if is_repeat and spends_id(result) else result.sentence
-
-
-def outcome_json(event_id: str, outcome: Outcome[Result], *, is_repeat: bool = False) -> dict[str, Any]:
+def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:
     """Convert an outcome to JSON. Besides the result, it names any earlier refusal of the id, and any failed leg."""
     reason = None if outcome.reason is None else outcome.reason.wire_name
     value = {**result_json(event_id, outcome.result, outcome.timestamp), "reason": reason}
-    value["sentence"] = _sentence(outcome.result, is_repeat=is_repeat)
+    value["sentence"] = outcome.sentence
     if isinstance(outcome, TransactionOutcome):
         value |= {"leg": outcome.leg, "condition": outcome.condition}
     return value
 
 
-def report_outcome(event_id: str, outcome: Outcome[Result], *, is_repeat: bool = False) -> int:
+def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
     """Print a refusal, with the failed leg or condition and any earlier refusal of the id. Return the exit code."""
     if isinstance(outcome, TransactionOutcome):
         parts = {"leg": outcome.leg, "condition": outcome.condition}
         event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)
-    code = report_refusal(event_id, outcome.result, is_repeat=is_repeat)
+    code = report_refusal(event_id, outcome.result, outcome.sentence)
     if outcome.reason is not None:
-        cause = outcome.reason.sentence.partition(":")[0]
-        say(f"The first attempt was refused with {outcome.reason.wire_name}. {cause}.")
+        say(f"The first attempt was refused with {outcome.reason.wire_name}. {outcome.reason.cause}.")
     return code
 
 
-def report_refusal(event_id: str, result: Result, *, is_repeat: bool = False) -> int:
+def report_refusal(event_id: str, result: Result, sentence: str = "") -> int:
     """Print on stderr why the ledger refused an event, and return the exit code."""
     reason = f" ({result.iso_reason})" if result.iso_reason else ""
-    print_error(f"{event_id}: {result.wire_name}{reason}. {_sentence(result, is_repeat=is_repeat)}")
+    print_error(f"{event_id}: {result.wire_name}{reason}. {sentence or result.sentence}")
     return ExitCode.REFUSED
 
 

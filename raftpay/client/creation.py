@@ -18,8 +18,8 @@ from raftpay.client.batchers import BatchedCall, CallResults, EventBatcher
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.outcomes import TRANSFER_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
-from raftpay.ledger.results import STATE
+from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Result, Transaction, Transfer
+from raftpay.ledger.spent_ids import retry_advice
 from raftpay.protocol.replies import REPEAT_SUFFIX
 
 # A call that needs several requests gives each at least this much time, even if its deadline has just passed.
@@ -112,9 +112,11 @@ class EventCreation(Generic[Event, ResultKind]):
         if self.kind.results.unknown_in(outcomes.numbers):
             self.mark_in_doubt(events)
             check_known(self.kind.results, outcomes.numbers)
-        if self.in_doubt and self._spends_ids:
-            refused = outcomes.refused()
-            self.in_doubt.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
+        if not self._spends_ids:
+            outcomes._flags = {place: _flags_of(events[place]) for place, _ in outcomes.refused()}
+        elif self.in_doubt:
+            refused = ((events[place], one.result) for place, one in outcomes.refused())
+            self.in_doubt.settle(event.id for event, result in refused if _needs_new_id(event, result))
         if self._explain is not None:
             try:
                 await self._explain(outcomes, events, ends_s - asyncio.get_running_loop().time())
@@ -211,3 +213,11 @@ async def add_reasons(
             ids = [transfers[place].id for place in places]
             numbers = await look_up(ids, deadline_s=max(ends_s - clock(), TIME_LEFT_S_MIN))
             outcomes._reasons.update(zip(places, map(TRANSFER_RESULTS.refusal_of, numbers), strict=True))
+
+
+def _flags_of(event: object) -> int:
+    return event.flags if isinstance(event, Transfer) else 0
+
+
+def _needs_new_id(event: object, result: Result) -> bool:
+    return retry_advice(result, flags=_flags_of(event), is_transaction=isinstance(event, Transaction)) == "new_id"

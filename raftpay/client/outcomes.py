@@ -2,7 +2,7 @@
 
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Final, Generic, Self, TypeVar, overload
 
@@ -16,7 +16,7 @@ from raftpay.ledger import (
     OperatorResult,
     Result,
 )
-from raftpay.ledger.results import repeat_sentence, spends_id
+from raftpay.ledger.spent_ids import repeat_sentence, retry_advice
 
 ResultKind = TypeVar("ResultKind", bound=Result)
 OutcomeKind = TypeVar("OutcomeKind", bound=Result, covariant=True)
@@ -68,10 +68,6 @@ class _RefusedRepeat(Outcome[OutcomeKind], frozen=True, gc=False):
         return repeat_sentence(self.result)
 
 
-def _repeat_outcome(result: ResultKind, timestamp: int, reason: ResultKind | None) -> Outcome[ResultKind]:
-    return (_RefusedRepeat if spends_id(result) else Outcome)(result, timestamp, reason)
-
-
 class ResultTable(Generic[ResultKind]):
     """Maps the one-byte result numbers on the wire to the members of a result enum."""
 
@@ -107,12 +103,14 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
     numbers: the result numbers, a byte each, to count them or pass them on.
     """
 
-    __slots__ = ("_are_repeats", "_parts", "_reasons", "_starts", "_table", "are_ok", "numbers")
+    __slots__ = ("_are_repeats", "_flags", "_parts", "_reasons", "_starts", "_table", "are_ok", "numbers")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
         """`parts` has a pair for each request: the timestamp of its first event, and its result numbers."""
         self._table, self._parts = table, parts
         self._are_repeats = False
+        # The flags of refused repeats, by position.
+        self._flags: dict[int, int] = {}
         self._reasons: dict[int, ResultKind | None] = {}
         if len(parts) == 1:
             self.numbers, self._starts = parts[0][1], [0]
@@ -132,9 +130,10 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         for name, value in slots.items():
             setattr(self, name, value)
 
-    @property
-    def _make(self) -> Callable[[ResultKind, int, ResultKind | None], Outcome[ResultKind]]:
-        return _repeat_outcome if self._are_repeats else Outcome
+    def _make(self, result: ResultKind, timestamp: int, position: int) -> Outcome[ResultKind]:
+        flags = self._flags.get(position, 0)
+        is_unspent = self._are_repeats and retry_advice(result, flags=flags, is_repeat=True) == "same_id"
+        return (_RefusedRepeat if is_unspent else Outcome)(result, timestamp, self._reasons.get(position))
 
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
         """Yield the position and the Outcome of each refused event."""
@@ -142,10 +141,7 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
             for found in find(numbers):
                 offset = found.start()
-                yield (
-                    start + offset,
-                    self._make(members[numbers[offset]], timestamp + offset, self._reasons.get(start + offset)),
-                )
+                yield start + offset, self._make(members[numbers[offset]], timestamp + offset, start + offset)
 
     def raise_for_refusal(self) -> Self:
         """Raise Refused if any event was refused, although others may be in effect. Otherwise return `self`.
@@ -176,13 +172,16 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         position = index if index >= 0 else index + len(self.numbers)
         part = bisect_right(self._starts, position) - 1
         timestamp = self._parts[part][0] + position - self._starts[part]
-        return self._make(self._table.members[number], timestamp, self._reasons.get(position))
+        return self._make(self._table.members[number], timestamp, position)
 
     def __iter__(self) -> Iterator[Outcome[ResultKind]]:
-        members, reason_at, make = self._table.members, self._reasons.get, self._make
+        members = self._table.members
         for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
             for offset, number in enumerate(numbers):
-                yield make(members[number], timestamp + offset, reason_at(start + offset))
+                if self.are_ok:
+                    yield Outcome(members[number], timestamp + offset)
+                else:
+                    yield self._make(members[number], timestamp + offset, start + offset)
 
     def __eq__(self, other: object) -> bool:
         return list(self) == list(other) if isinstance(other, Sequence) else NotImplemented

@@ -36,8 +36,8 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.command_codec import encode_transactions, scan_transactions
-from raftpay.ledger.results import repeat_sentence, spends_id
 from raftpay.ledger.row import CONTINUING, FORCED, PENDING, POST, TAKE_REST
+from raftpay.ledger.spent_ids import repeat_sentence, retry_advice
 from raftpay.ledger.system_rows import successors_max
 from raftpay.protocol import Operations
 from raftpay.wire.rpc import RpcResponse, decode_value
@@ -112,7 +112,8 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
         )
 
     def _outcome(self, *fields: Any) -> TransactionOutcome:
-        return (_RefusedRepeat if self._are_repeats and spends_id(fields[0]) else TransactionOutcome)(*fields)
+        is_unspent = self._are_repeats and retry_advice(fields[0], is_transaction=True, is_repeat=True) == "same_id"
+        return (_RefusedRepeat if is_unspent else TransactionOutcome)(*fields)
 
     def __iter__(self) -> Iterator[TransactionOutcome]:
         return (self[position] for position in range(len(self)))

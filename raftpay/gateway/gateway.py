@@ -22,7 +22,7 @@ from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_proble
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import UNSCHEDULED_MAX, ConnectionsByToken, Limits, TokenScheduler
-from raftpay.gateway.losses import add_loss_time, advise_repeat
+from raftpay.gateway.losses import add_loss_time
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.read_pacer import ReadPacer
@@ -183,16 +183,13 @@ class Gateway:
     async def _explained(
         self, error: ProblemError, request: web.BaseRequest, token: str, lineage: int | None
     ) -> ProblemError:
-        """Add to a failed write's error the time of the data loss, or the right retry advice for a resent write."""
+        """Add to a failed write's error the time of the data loss."""
         if error.problem.code == "restored":
             self._clients.hold(reader := self._clients.reader(token))
             try:
                 await add_loss_time(error.problem, reader, lineage if LINEAGE in request.headers else None)
             finally:
                 self._clients.release(reader)
-        elif error.problem.retry == "new_id" and request_parser.is_repeat(request):
-            advise_repeat(error.problem)
-            error.headers = {**error.headers, REPEAT: "true"}
         return error
 
     async def _log_in(self, request: web.BaseRequest, token: str) -> None:

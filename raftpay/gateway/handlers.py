@@ -11,7 +11,7 @@ from raftpay.client import Outcome
 from raftpay.errors import ClientError
 from raftpay.gateway.fields import Cursor, Id, Limit
 from raftpay.gateway.problems import ProblemError, problem, refusal
-from raftpay.gateway.routes import REPLAYED, ApiCall
+from raftpay.gateway.routes import REPEAT, REPLAYED, ApiCall
 from raftpay.ledger import AccountRecord, Result, TransferRecord
 from raftpay.money.units import FIXED, NO_UNITS, Units
 from raftpay.times import with_offset
@@ -79,14 +79,19 @@ async def record_view(
     return (await view_cache.views_of(call.client, view, [record]))[0]
 
 
-def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
+def check_outcome(call: ApiCall, outcome: Outcome[Result], *, flags: int = 0, is_transaction: bool = False) -> None:
     """Set status 201 for a new event, or Idempotent-Replayed for a repeat. Raises ProblemError for a refusal."""
     if outcome.result == 0:  # 0 is CREATED in every result enum.
         call.status = 201
     elif outcome.is_ok:
         call.headers[REPLAYED] = "true"
     else:
-        raise ProblemError(refusal(outcome.result, reason=outcome.reason))
+        refused = refusal(
+            outcome.result, reason=outcome.reason, flags=flags, is_transaction=is_transaction, is_repeat=call.is_repeat
+        )
+        raise ProblemError(
+            refused, {REPEAT: "true"} if call.is_repeat and refused.retry in ("same_id", "new_id") else None
+        )
 
 
 def _read_back_failed(why: object) -> ProblemError:

@@ -1,16 +1,12 @@
-"""Tells HTTP callers what a recovery may have lost, and adjusts the retry advice for writes that they resend."""
+"""Tells HTTP callers what a recovery may have lost."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ClientError
 from raftpay.gateway.problems import Problem
-from raftpay.ledger.results import CreateTransferResult, repeat_sentence
 from raftpay.protocol.recovery import LossInfo
 from raftpay.times import timestamp_of
-
-_RESULTS: Final = {result.wire_name: result for result in CreateTransferResult}
 
 
 def first_concerning(losses: Sequence[LossInfo], lineage: int | None) -> int | None:
@@ -34,10 +30,3 @@ async def add_loss_time(refused: Problem, reader: RecordClient, lineage: int | N
         return
     if (time := first_concerning(status.losses, lineage)) is not None:
         refused.lost_after = timestamp_of(time)
-
-
-def advise_repeat(refused: Problem) -> None:
-    """Drop the advice to use a new id: a write that was resent after a data loss keeps its id when it is refused."""
-    result = _RESULTS.get(refused.code)
-    if refused.retry == "new_id" and result is not None and result is not CreateTransferResult.ID_ALREADY_FAILED:
-        refused.detail, refused.happened, refused.retry = repeat_sentence(result), "not_this_time", "same_id"

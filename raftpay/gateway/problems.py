@@ -2,7 +2,7 @@
 
 1. `happened` is about the payment, which may also have been sent earlier or through another gateway. So it says `no`
    only if the ledger has refused the id, or if no gateway would accept the request.
-2. `retry` says `new_id` only if the refusal has used up the id. In any other case, a new id could pay twice.
+2. `retry` says `new_id` only if the refusal has used up the id (ledger/spent_ids.py).
 """
 
 from collections.abc import Mapping
@@ -13,9 +13,9 @@ from msgspec import Meta, Struct
 
 from raftpay.errors import ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Rejected
 from raftpay.ledger import Result, ResultClass
+from raftpay.ledger.spent_ids import RetryAdvice, repeat_sentence, retry_advice
 
 PROBLEM_JSON: Final = "application/problem+json"
-_DUPLICATION: Final = "AM05"
 
 Happened = Annotated[
     Literal["no", "not_this_time", "unknown"],
@@ -25,7 +25,7 @@ Happened = Annotated[
     ),
 ]
 Retry = Annotated[
-    Literal["same_id", "new_id", "look_first", "never"],
+    RetryAdvice,
     Meta(
         description="`same_id`: send the same request again. `new_id`: the id is spent; another attempt needs a new "
         "one. `look_first`: get the resource and compare, before you send anything else. `never`: correct the "
@@ -97,23 +97,28 @@ def problem(code: str, detail: str, *, field: str = "", headers: Mapping[str, st
     )
 
 
-def refusal(result: Result, *, reason: Result | None = None, field: str = "", spends_id: bool = True) -> Problem:
+def refusal(
+    result: Result,
+    *,
+    reason: Result | None = None,
+    flags: int = 0,
+    is_transaction: bool = False,
+    is_repeat: bool = False,
+) -> Problem:
     """Build the problem for a refusal by the ledger. `reason` is why the same id was refused the first time."""
-    is_state = result.result_class is ResultClass.STATE
-    status = HTTPStatus.CONFLICT if is_state else HTTPStatus.UNPROCESSABLE_ENTITY
-    # `is_taken` means that an accepted event has this id already. It may be the very payment that the caller means.
-    is_taken = result.iso_reason == _DUPLICATION and not is_state
+    status = HTTPStatus.CONFLICT if result.result_class is ResultClass.STATE else HTTPStatus.UNPROCESSABLE_ENTITY
+    retry = retry_advice(result, flags=flags, is_transaction=is_transaction, is_repeat=is_repeat)
+    sentence = repeat_sentence(result) if retry == "same_id" else result.sentence
     # `is_unjudged` means that the ledger skipped this event because a linked one failed. An earlier request with this
     # id may still have succeeded.
     is_unjudged = result.wire_name == "linked_event_failed"
     return Problem(
         title=status.phrase,
         status=status.value,
-        detail=result.sentence if reason is None else f"{result.sentence} The first answer was: {reason.sentence}",
+        detail=sentence if reason is None else f"{sentence} The first answer was: {reason.sentence}",
         code=result.wire_name,
-        happened="not_this_time" if is_taken or is_unjudged else "no",
-        retry="look_first" if is_taken else "new_id" if is_state and spends_id else "never",
-        field=field,
+        happened="not_this_time" if retry in ("look_first", "same_id") or is_unjudged else "no",
+        retry=retry,
         reason="" if reason is None else reason.wire_name,
         iso_reason=_iso_reason(reason or result),
     )

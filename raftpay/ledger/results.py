@@ -46,16 +46,23 @@ class Result(IntEnum):
     result_class: ResultClass
     iso_reason: str | None
     sentence: str
+    # The sentence up to its advice, for callers that give their own. A member lists the two apart, if it has both.
+    cause: str
 
     # The default arguments exist for the type checker, because Result(number) looks up a member, as in any enum.
     def __new__(
-        cls, number: int, result_class: ResultClass = DEFINITE, iso_reason: str | None = None, sentence: str = ""
+        cls,
+        number: int,
+        result_class: ResultClass = DEFINITE,
+        iso_reason: str | None = None,
+        text: str | tuple[str, str] = "",
     ) -> Self:
         result = int.__new__(cls, number)
         result._value_ = number
         result.result_class = result_class
         result.iso_reason = iso_reason
-        result.sentence = sentence
+        result.sentence = text if isinstance(text, str) else ": ".join(text)
+        result.cause = text.removesuffix(".") if isinstance(text, str) else text[0]
         return result
 
     @property
@@ -80,36 +87,36 @@ class Result(IntEnum):
 class CreateAccountResult(Result):
     """The result of a request to open an account."""
 
-    CREATED = 0, OK, None, "Done: the account is in the ledger and will stay there."
+    CREATED = 0, OK, None, ("Done", "the account is in the ledger and will stay there.")
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
-        "Another event of its chain was refused, so nothing of the chain took effect: correct the one that broke it "
-        "and send the whole chain again.")
+        "Another event of its chain was refused, so nothing of the chain took effect",
+        "correct the one that broke it and send the whole chain again.")
     LINKED_EVENT_CHAIN_OPEN = 2, DEFINITE, None, (
-        "The last event of the batch is flagged LINKED, so its chain never ends: clear the flag on the last event of "
-        "each chain.")
+        "The last event of the batch is flagged LINKED, so its chain never ends",
+        "clear the flag on the last event of each chain.")
     IMPORTED_EVENT_EXPECTED = 3, DEFINITE, None, (
-        "The batch began with an IMPORTED event: flag all events of a batch IMPORTED, or none.")
+        "The batch began with an IMPORTED event", "flag all events of a batch IMPORTED, or none.")
     IMPORTED_EVENT_NOT_EXPECTED = 4, DEFINITE, None, (
-        "The batch began with an event that is not IMPORTED: send imported events in a batch of their own.")
+        "The batch began with an event that is not IMPORTED", "send imported events in a batch of their own.")
     TIMESTAMP_MUST_BE_ZERO = 5, DEFINITE, "DT01", (
-        "Leave the timestamp 0: the ledger gives it, except to events flagged IMPORTED.")
+        "Leave the timestamp 0", "the ledger gives it, except to events flagged IMPORTED.")
     IMPORTED_EVENT_TIMESTAMP_OUT_OF_RANGE = 6, DEFINITE, "DT01", (
         "Give the imported event its own timestamp, from 1 to 2^63-1 nanoseconds since the epoch.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE = 7, DEFINITE, "DT01", (
-        "An imported event must be in the past: give it a timestamp before the ledger's time.")
+        "An imported event must be in the past", "give it a timestamp before the ledger's time.")
     RESERVED_FLAG = 8, DEFINITE, None, "Clear the flag bits that have no meaning for an account in this release."
     ID_INVALID = 9, DEFINITE, "AC01", "Give an id of 1 to 64 printable ASCII characters without spaces."
     EXISTS_WITH_DIFFERENT_FLAGS = 10, DEFINITE, "AM05", (
-        "The account exists with different flags: look it up, and use another id if you mean a new account.")
+        "The account exists with different flags", "look it up, and use another id if you mean a new account.")
     EXISTS_WITH_DIFFERENT_REFERENCE = 11, DEFINITE, "AM05", (
-        "The account exists with a different reference: look it up, and use another id if you mean a new account.")
+        "The account exists with a different reference", "look it up, and use another id if you mean a new account.")
     EXISTS_WITH_DIFFERENT_CURRENCY = 12, DEFINITE, "AM05", (
-        "The account exists in a different currency: look it up, and use another id if you mean a new account.")
+        "The account exists in a different currency", "look it up, and use another id if you mean a new account.")
     EXISTS_WITH_DIFFERENT_CODE = 13, DEFINITE, "AM05", (
-        "The account exists with a different code: look it up, and use another id if you mean a new account.")
+        "The account exists with a different code", "look it up, and use another id if you mean a new account.")
     EXISTS_WITH_DIFFERENT_OVERDRAFT_LIMIT = 14, DEFINITE, "AM05", (
-        "The account was opened with a different overdraft_limit: ask an operator to change it.")
-    EXISTS = 15, OK, None, "Already done: the same account is in the ledger."
+        "The account was opened with a different overdraft_limit", "ask an operator to change it.")
+    EXISTS = 15, OK, None, ("Already done", "the same account is in the ledger.")
     FLAGS_ARE_MUTUALLY_EXCLUSIVE = 16, DEFINITE, None, (
         "Choose one of DEBITS_MUST_NOT_EXCEED_CREDITS and CREDITS_MUST_NOT_EXCEED_DEBITS, or neither.")
     CURRENCY_INVALID = 17, DEFINITE, "AC09", "Give a currency of 1 to 12 characters of A-Z 0-9 . _ and -, as in EUR."
@@ -121,37 +128,38 @@ class CreateAccountResult(Result):
         "Import accounts in the order of their timestamps, each later than the last account created and any closed "
         "period.")
     EXISTS_WITH_DIFFERENT_METADATA = 22, DEFINITE, "AM05", (
-        "The account was opened with different metadata: change it with update_account, or use another id.")
+        "The account was opened with different metadata", "change it with update_account, or use another id.")
     METADATA_INVALID = 23, DEFINITE, None, _METADATA_LIMITS
 
 
-def _taken(difference: str) -> str:
-    return f"The id belongs to a transfer with {difference}: look it up, and use a new id if you mean another transfer."
+def _taken(difference: str) -> tuple[str, str]:
+    cause = f"The id belongs to a transfer with {difference}"
+    return cause, "look it up, and use a new id if you mean another transfer."
 
 
 class CreateTransferResult(Result):
     """The result of a request to make a transfer or a transaction."""
 
-    CREATED = 0, OK, None, "Done: the transfer is in the ledger and will stay there."
+    CREATED = 0, OK, None, ("Done", "the transfer is in the ledger and will stay there.")
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
-        "Another event of its chain was refused, so nothing of the chain took effect: correct the one that broke it "
-        "and send the whole chain again.")
+        "Another event of its chain was refused, so nothing of the chain took effect",
+        "correct the one that broke it and send the whole chain again.")
     LINKED_EVENT_CHAIN_OPEN = 2, DEFINITE, None, (
-        "The last event of the batch is flagged LINKED, so its chain never ends: clear the flag on the last event of "
-        "each chain.")
+        "The last event of the batch is flagged LINKED, so its chain never ends",
+        "clear the flag on the last event of each chain.")
     IMPORTED_EVENT_EXPECTED = 3, DEFINITE, None, (
-        "The batch began with an IMPORTED event: flag all events of a batch IMPORTED, or none.")
+        "The batch began with an IMPORTED event", "flag all events of a batch IMPORTED, or none.")
     IMPORTED_EVENT_NOT_EXPECTED = 4, DEFINITE, None, (
-        "The batch began with an event that is not IMPORTED: send imported events in a batch of their own.")
+        "The batch began with an event that is not IMPORTED", "send imported events in a batch of their own.")
     TIMESTAMP_MUST_BE_ZERO = 5, DEFINITE, "DT01", (
-        "Leave the timestamp 0: the ledger gives it, except to events flagged IMPORTED.")
+        "Leave the timestamp 0", "the ledger gives it, except to events flagged IMPORTED.")
     IMPORTED_EVENT_TIMESTAMP_OUT_OF_RANGE = 6, DEFINITE, "DT01", (
         "Give the imported event its own timestamp, from 1 to 2^63-1 nanoseconds since the epoch.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE = 7, DEFINITE, "DT01", (
-        "An imported event must be in the past: give it a timestamp before the ledger's time.")
+        "An imported event must be in the past", "give it a timestamp before the ledger's time.")
     RESERVED_FLAG = 8, DEFINITE, None, (
-        "The nodes do not know one of the flags: upgrade them all for FORCED, KEEP_REST, ADJUST or TAKE_REST, and "
-        "clear bits that have no meaning.")
+        "The nodes do not know one of the flags",
+        "upgrade them all for FORCED, KEEP_REST, ADJUST or TAKE_REST, and clear bits that have no meaning.")
     ID_INVALID = 9, DEFINITE, "RF01", (
         "Give an id of 1 to 64 printable ASCII characters without spaces; a UUIDv7 is a good one. A transaction with "
         "unnamed legs may have at most 60.")
@@ -165,9 +173,9 @@ class CreateTransferResult(Result):
     EXISTS_WITH_DIFFERENT_CURRENCY = 17, DEFINITE, "AM05", _taken("a different currency")
     EXISTS_WITH_DIFFERENT_CODE = 18, DEFINITE, "AM05", _taken("a different code")
     EXISTS = 19, OK, None, (
-        "Already done: the same transfer is in the ledger. It took effect once and will not do so again.")
+        "Already done", "the same transfer is in the ledger. It took effect once and will not do so again.")
     ID_ALREADY_FAILED = 20, STATE, "AM05", (
-        "A transfer with this id was refused before and stays refused: use a new id to try again.")
+        "A transfer with this id was refused before and stays refused", "use a new id to try again.")
     FLAGS_ARE_MUTUALLY_EXCLUSIVE = 21, DEFINITE, None, (
         "Choose one of PENDING, POST_PENDING, VOID_PENDING, ADJUST and REVERSAL, and only the other flags that the "
         "reference allows with it.")
@@ -176,15 +184,15 @@ class CreateTransferResult(Result):
     CREDIT_ACCOUNT_ID_INVALID = 23, DEFINITE, "AC03", (
         "Give a credit account of 1 to 64 printable ASCII characters without spaces, and none for a reversal.")
     ACCOUNTS_MUST_BE_DIFFERENT = 24, DEFINITE, "AC01", (
-        "Debit and credit account are the same: name two different accounts.")
+        "Debit and credit account are the same", "name two different accounts.")
     TARGET_ID_MUST_BE_EMPTY = 25, DEFINITE, None, (
-        "Leave target_id empty: only a post, a void or a reversal has a target.")
+        "Leave target_id empty", "only a post, a void or a reversal has a target.")
     TARGET_ID_MUST_NOT_BE_EMPTY = 26, DEFINITE, "NOOR", "Name in target_id the transfer to post, void or reverse."
     TARGET_ID_INVALID = 27, DEFINITE, "NOOR", "Give a target_id of 1 to 64 printable ASCII characters without spaces."
     TARGET_ID_MUST_BE_DIFFERENT = 28, DEFINITE, "NOOR", (
-        "The target_id is the transfer's own id: name an earlier transfer.")
+        "The target_id is the transfer's own id", "name an earlier transfer.")
     TIMEOUT_RESERVED_FOR_PENDING_TRANSFER = 29, DEFINITE, None, (
-        "Leave timeout_s 0: only a transfer flagged PENDING can expire.")
+        "Leave timeout_s 0", "only a transfer flagged PENDING can expire.")
     CLOSING_TRANSFER_MUST_BE_PENDING = 30, DEFINITE, None, (
         "Add PENDING to CLOSING_DEBIT or CLOSING_CREDIT, so that a void can open the account again.")
     AMOUNT_INVALID = 31, DEFINITE, "AM12", (
@@ -193,155 +201,158 @@ class CreateTransferResult(Result):
     REFERENCE_INVALID = 32, DEFINITE, None, "Shorten the reference to at most 140 characters."
     CODE_INVALID = 33, DEFINITE, None, "Give a code from 0 to 65535."
     DEBIT_ACCOUNT_NOT_FOUND = 34, STATE, "AC02", (
-        "The debit account does not exist: create it or correct it, then send the transfer under a new id.")
+        "The debit account does not exist", "create it or correct it, then send the transfer under a new id.")
     CREDIT_ACCOUNT_NOT_FOUND = 35, STATE, "AC03", (
-        "The credit account does not exist or, if your token is limited to other accounts, cannot take the payment: "
+        "The credit account does not exist or, if your token is limited to other accounts, cannot take the payment",
         "create it or correct it, then use a new id.")
     ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY = 36, DEFINITE, "AM03", (
-        "The accounts have different currencies: exchange the money with two linked transfers, through an account of "
-        "your own in each currency.")
+        "The accounts have different currencies",
+        "exchange the money with two linked transfers, through an account of your own in each currency.")
     TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS = 37, DEFINITE, "AM03", (
-        "The currency is not that of the accounts: correct it, or leave it empty.")
+        "The currency is not that of the accounts", "correct it, or leave it empty.")
     PENDING_TRANSFER_NOT_FOUND = 38, STATE, "NOOR", (
-        "The pending transfer does not exist: create it first or correct target_id, then use a new id.")
+        "The pending transfer does not exist", "create it first or correct target_id, then use a new id.")
     PENDING_TRANSFER_NOT_PENDING = 39, DEFINITE, "NOOR", (
-        "The target was not created with PENDING: only a pending transfer can be posted or voided; to send a posted "
-        "one back, use REVERSAL.")
+        "The target was not created with PENDING",
+        "only a pending transfer can be posted or voided; to send a posted one back, use REVERSAL.")
     PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT = 40, DEFINITE, "AC02", (
-        "The pending transfer has a different debit account: leave it empty, or correct it or target_id.")
+        "The pending transfer has a different debit account", "leave it empty, or correct it or target_id.")
     PENDING_TRANSFER_HAS_DIFFERENT_CREDIT_ACCOUNT = 41, DEFINITE, "AC03", (
-        "The pending transfer has a different credit account: leave it empty, or correct it or target_id.")
+        "The pending transfer has a different credit account", "leave it empty, or correct it or target_id.")
     PENDING_TRANSFER_HAS_DIFFERENT_CURRENCY = 42, DEFINITE, "AM03", (
-        "The pending transfer is in a different currency: leave it empty, or correct it or target_id.")
+        "The pending transfer is in a different currency", "leave it empty, or correct it or target_id.")
     PENDING_TRANSFER_HAS_DIFFERENT_CODE = 43, DEFINITE, None, (
-        "The pending transfer has a different code: leave it 0, or correct it or target_id.")
+        "The pending transfer has a different code", "leave it 0, or correct it or target_id.")
     EXCEEDS_PENDING_TRANSFER_AMOUNT = 44, DEFINITE, "AM02", (
-        "The amount is more than is reserved: post at most that, or raise the hold. Keep the id, so that it pays once; "
-        "only KEEP_REST or a transaction needs a new one.")
+        "The amount is more than is reserved",
+        "post at most that, or raise the hold. Keep the id, so that it pays once; only KEEP_REST or a transaction "
+        "needs a new one.")
     PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT = 45, DEFINITE, "AM09", (
-        "A void releases the whole reserved amount: leave amount out, or give exactly that.")
+        "A void releases the whole reserved amount", "leave amount out, or give exactly that.")
     PENDING_TRANSFER_ALREADY_POSTED = 46, DEFINITE, "ARDT", (
-        "The pending transfer has been posted already, so nothing is left to post or void: to send the money back, "
-        "reverse the post.")
+        "The pending transfer has been posted already, so nothing is left to post or void",
+        "to send the money back, reverse the post.")
     PENDING_TRANSFER_ALREADY_VOIDED = 47, DEFINITE, "ARDT", (
-        "The pending transfer has been voided already and its hold released: make a new transfer to move the money.")
+        "The pending transfer has been voided already and its hold released", "make a new transfer to move the money.")
     PENDING_TRANSFER_EXPIRED = 48, DEFINITE, "TM01", (
-        "The pending transfer has expired and its hold is released: make a new transfer to move the money.")
+        "The pending transfer has expired and its hold is released", "make a new transfer to move the money.")
     REVERSED_TRANSFER_NOT_FOUND = 49, STATE, "NOOR", (
-        "The transfer to reverse does not exist: create it first or correct target_id, then use a new id.")
+        "The transfer to reverse does not exist", "create it first or correct target_id, then use a new id.")
     REVERSED_TRANSFER_NOT_POSTED = 50, DEFINITE, "NOOR", (
-        "The target moved nothing: void a pending transfer instead, or reverse the transfer that posted it.")
+        "The target moved nothing", "void a pending transfer instead, or reverse the transfer that posted it.")
     EXCEEDS_REVERSIBLE_AMOUNT = 51, STATE, "AM02", (
-        "All reversals together would exceed the transfer: reverse at most what is left of it, under a new id.")
+        "All reversals together would exceed the transfer", "reverse at most what is left of it, under a new id.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS = 52, DEFINITE, "DT01", (
         "Import transfers in the order of their timestamps, each later than the last transfer created, the last "
         "hold that expired and any closed period.")
     IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_DEBIT_ACCOUNT = 53, DEFINITE, "DT01", (
-        "The transfer is dated before its debit account was opened: correct one of the two timestamps.")
+        "The transfer is dated before its debit account was opened", "correct one of the two timestamps.")
     IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_CREDIT_ACCOUNT = 54, DEFINITE, "DT01", (
-        "The transfer is dated before its credit account was opened: correct one of the two timestamps.")
+        "The transfer is dated before its credit account was opened", "correct one of the two timestamps.")
     IMPORTED_EVENT_TIMEOUT_MUST_BE_ZERO = 55, DEFINITE, "DT01", (
-        "Leave timeout_s 0: an imported pending transfer does not expire by itself, post or void it.")
+        "Leave timeout_s 0", "an imported pending transfer does not expire by itself, post or void it.")
     DEBIT_ACCOUNT_FROZEN = 56, STATE, "AC06", (
-        "The debit account is frozen: ask the operator to unfreeze it, then use a new id.")
+        "The debit account is frozen", "ask the operator to unfreeze it, then use a new id.")
     CREDIT_ACCOUNT_FROZEN = 57, STATE, "AC06", (
-        "The credit account is frozen: ask the operator to unfreeze it, then use a new id.")
+        "The credit account is frozen", "ask the operator to unfreeze it, then use a new id.")
     DEBIT_ACCOUNT_ALREADY_CLOSED = 58, STATE, "AC04", (
-        "The debit account is closed: use another one, or void the transfer that closed it, then use a new id.")
+        "The debit account is closed", "use another one, or void the transfer that closed it, then use a new id.")
     CREDIT_ACCOUNT_ALREADY_CLOSED = 59, STATE, "AC04", (
-        "The credit account is closed: use another one, or void the transfer that closed it, then use a new id.")
+        "The credit account is closed", "use another one, or void the transfer that closed it, then use a new id.")
     OVERFLOWS_DEBITS_PENDING = 60, STATE, "AM12", (
-        "The debit account's pending debits would pass 2^63-1: send less, or settle some first, under a new id.")
+        "The debit account's pending debits would pass 2^63-1", "send less, or settle some first, under a new id.")
     OVERFLOWS_CREDITS_PENDING = 61, STATE, "AM12", (
-        "The credit account's pending credits would pass 2^63-1: send less, or settle some first, under a new id.")
+        "The credit account's pending credits would pass 2^63-1", "send less, or settle some first, under a new id.")
     OVERFLOWS_DEBITS_POSTED = 62, STATE, "AM12", (
-        "The debit account's posted debits would pass 2^63-1: send less, or go on with a new account.")
+        "The debit account's posted debits would pass 2^63-1", "send less, or go on with a new account.")
     OVERFLOWS_CREDITS_POSTED = 63, STATE, "AM12", (
-        "The credit account's posted credits would pass 2^63-1: send less, or go on with a new account.")
+        "The credit account's posted credits would pass 2^63-1", "send less, or go on with a new account.")
     OVERFLOWS_DEBITS = 64, STATE, "AM12", (
-        "The debit account's debits, pending and posted together, would pass 2^63-1: send less under a new id.")
+        "The debit account's debits, pending and posted together, would pass 2^63-1", "send less under a new id.")
     OVERFLOWS_CREDITS = 65, STATE, "AM12", (
-        "The credit account's credits, pending and posted together, would pass 2^63-1: send less under a new id.")
+        "The credit account's credits, pending and posted together, would pass 2^63-1", "send less under a new id.")
     OVERFLOWS_TIMEOUT = 66, DEFINITE, "DT01", (
-        "The pending transfer would expire after the end of time (2^63-1 ns): give a shorter timeout_s, or 0 for "
-        "never.")
+        "The pending transfer would expire after the end of time (2^63-1 ns)",
+        "give a shorter timeout_s, or 0 for never.")
     EXCEEDS_CREDITS = 67, STATE, "AM04", (
-        "The debit account has insufficient funds: fund it or send less, under a new id.")
+        "The debit account has insufficient funds", "fund it or send less, under a new id.")
     EXCEEDS_DEBITS = 68, STATE, "AM14", (
-        "The credit account may not be credited beyond its debits: send less, under a new id.")
+        "The credit account may not be credited beyond its debits", "send less, under a new id.")
     EXISTS_WITH_DIFFERENT_METADATA = 69, DEFINITE, "AM05", (
-        "The id was used with different metadata: look it up, and use a new id if you mean another payment.")
+        "The id was used with different metadata", "look it up, and use a new id if you mean another payment.")
     METADATA_INVALID = 70, DEFINITE, None, _METADATA_LIMITS
-    MAKER_ONLY_TRANSFER_MUST_BE_PENDING = 71, DEFINITE, None, "Add PENDING to MAKER_ONLY: it applies only to holds."
+    MAKER_ONLY_TRANSFER_MUST_BE_PENDING = 71, DEFINITE, None, ("Add PENDING to MAKER_ONLY", "it applies only to holds.")
     TARGET_NOT_PERMITTED = 72, STATE, "AG01", (
-        "The target is MAKER_ONLY, or not for your token to post, void or reverse: let its maker do it, under a new "
-        "id.")
+        "The target is MAKER_ONLY, or not for your token to post, void or reverse",
+        "let its maker do it, under a new id.")
     # Only transactions get the following results.
     ID_BELONGS_TO_A_TRANSFER = 73, DEFINITE, "AM05", (
-        "A transfer, or a leg of another transaction, has this id: look it up, and use a new id if you mean another "
-        "payment.")
+        "A transfer, or a leg of another transaction, has this id",
+        "look it up, and use a new id if you mean another payment.")
     EXISTS_WITH_DIFFERENT_LEGS = 74, DEFINITE, "AM05", (
-        "The id belongs to a transaction with different legs: look it up, and use a new id if you mean another one.")
+        "The id belongs to a transaction with different legs", "look it up, and use a new id if you mean another one.")
     EXISTS_WITH_DIFFERENT_CONDITIONS = 75, DEFINITE, "AM05", (
-        "The id belongs to a transaction with different conditions: look it up, and use a new id if you mean another "
-        "one.")
+        "The id belongs to a transaction with different conditions",
+        "look it up, and use a new id if you mean another one.")
     LEGS_INVALID = 76, DEFINITE, None, (
         "Give 1 to 256 legs that are neither LINKED nor IMPORTED and have the same value_date, or no legs and the id "
         "of a transaction in `reverses`.")
     LEG_ID_TAKEN = 77, DEFINITE, "AM05", (
-        "The id of the leg is in use, or was refused before: look it up, and use new ids if you mean another payment.")
+        "The id of the leg is in use, or was refused before",
+        "look it up, and use new ids if you mean another payment.")
     REVERSED_TRANSACTION_NOT_FOUND = 78, STATE, "NOOR", (
-        "The transaction to reverse does not exist: correct `reverses`, then use a new id.")
+        "The transaction to reverse does not exist", "correct `reverses`, then use a new id.")
     CONDITION_INVALID = 79, DEFINITE, None, (
         "Give at most 16 conditions, each with an account id and a balance_min, a balance_max or both, in that order.")
     CONDITION_ACCOUNT_NOT_FOUND = 80, STATE, "AC01", (
-        "The account of the condition does not exist: create it or correct it, then use a new id.")
+        "The account of the condition does not exist", "create it or correct it, then use a new id.")
     CONDITION_NOT_MET = 81, STATE, "AM14", (
-        "After the legs, a balance would be outside the bounds of its condition: try again later under a new id.")
+        "After the legs, a balance would be outside the bounds of its condition", "try again later under a new id.")
     # Only events with a value date, ADJUST or FORCED get the following results, which 0.3.0 clients do not know.
     EXISTS_WITH_DIFFERENT_VALUE_DATE = 82, DEFINITE, "AM05", _taken("a different value_date")
     VALUE_DATE_OUT_OF_RANGE = 83, STATE, "DT01", (
-        "Give a value_date from 1970-01-02, or for a reversal from its target's value date, up to the day on which the "
-        "ledger books the transfer, under a new id.")
+        "The value_date must be from 1970-01-02, or for a reversal from its target's value date, up to the day on "
+        "which the ledger books the transfer",
+        "use a new id.")
     PERIOD_CLOSED = 84, DEFINITE, "DT01", (
-        "The value_date is in a closed period, whose figures never change: give a later one, or none for today.")
+        "The value_date is in a closed period, whose figures never change", "give a later one, or none for today.")
     TOTAL_BELOW_CAPTURED = 85, DEFINITE, "AM09", (
-        "The new total of a hold includes its captures: give at least their sum, or void the hold and refund them.")
+        "The new total of a hold includes its captures", "give at least their sum, or void the hold and refund them.")
     ACCOUNT_NOT_EMPTY = 86, STATE, None, (
-        "Only an account without a balance and other holds can be permanently closed: void its holds, settle it, "
-        "and close it again under new ids.")
+        "Only an account without a balance and other holds can be permanently closed",
+        "void its holds, settle it, and close it again under new ids.")
 
 
 class OperatorResult(Result):
     """The result of a request to change an account."""
 
-    DONE = 0, OK, None, "Done: the account is as asked."
-    ACCOUNT_NOT_FOUND = 1, STATE, "AC01", "The account does not exist: correct the id."
+    DONE = 0, OK, None, ("Done", "the account is as asked.")
+    ACCOUNT_NOT_FOUND = 1, STATE, "AC01", ("The account does not exist", "correct the id.")
     OVERDRAFT_LIMIT_INVALID = 2, DEFINITE, "AM12", (
         "Give an overdraft_limit from 0 to 2^63-1, to an account with DEBITS_MUST_NOT_EXCEED_CREDITS.")
     OVERDRAFT_LIMIT_BELOW_USE = 3, STATE, "AM14", (
-        "The account is overdrawn by more than that: give a higher overdraft_limit, fund it first, or add force "
-        "(--force, FORCE_OVERDRAFT_LIMIT).")
+        "The account is overdrawn by more than that",
+        "give a higher overdraft_limit, fund it first, or add force (--force, FORCE_OVERDRAFT_LIMIT).")
     METADATA_INVALID = 4, DEFINITE, None, _METADATA_LIMITS
 
 
 class AccessResult(Result):
     """The result of a request to change the access list."""
 
-    DONE = 0, OK, None, "Done: the list is as asked."
-    NAME_TAKEN = 1, DEFINITE, None, "Somebody has or had access under this name: choose another one."
+    DONE = 0, OK, None, ("Done", "the list is as asked.")
+    NAME_TAKEN = 1, DEFINITE, None, ("Somebody has or had access under this name", "choose another one.")
 
 
 class SettingResult(Result):
     """The result of a request to change a setting."""
 
-    DONE = 0, OK, None, "Done: the setting has this value."
-    CONFLICT = 1, DEFINITE, None, "The setting does not have the expected value: read it again."
+    DONE = 0, OK, None, ("Done", "the setting has this value.")
+    CONFLICT = 1, DEFINITE, None, ("The setting does not have the expected value", "read it again.")
     NO_ROOM = 2, DEFINITE, None, "The setting has more than 4,096 bytes, or there are 4,096 of its kind already."
     INVALID = 3, DEFINITE, None, "Give a day from 1970-01-02 on, or an offset of at most 14 hours from UTC."
-    DAY_NOT_OVER = 4, STATE, None, "Only a day that is over can be closed: give an earlier one, or wait."
+    DAY_NOT_OVER = 4, STATE, None, ("Only a day that is over can be closed", "give an earlier one, or wait.")
     PERIOD_CLOSED = 5, DEFINITE, None, (
-        "That would change a closed period, which is never reopened: close only later days, and keep the day offset.")
+        "That would change a closed period, which is never reopened", "close only later days, and keep the day offset.")
 
 
 # fmt: on
@@ -394,20 +405,6 @@ _OF_CONDITIONS: Final = (
     CreateTransferResult.CONDITION_ACCOUNT_NOT_FOUND,
     CreateTransferResult.CONDITION_NOT_MET,
 )
-
-
-def spends_id(result: Result) -> bool:
-    """Return whether this refusal spends the id of an ordinary request. It does not spend that of a repeat."""
-    return result.result_class is STATE and result is not CreateTransferResult.ID_ALREADY_FAILED
-
-
-def repeat_sentence(result: Result) -> str:
-    """Return the explanation of a repeat's refusal, in place of the usual advice to use a new id."""
-    cause = result.sentence.partition(":")[0].rstrip(".").removesuffix(", under a new id")
-    return (
-        f"{cause}. The id is not spent: send it again under the same id, when "
-        "what it depends on is back. For a final answer, send it as an ordinary request."
-    )
 
 
 class Refusal(Struct, frozen=True, array_like=True, gc=False):

@@ -212,8 +212,7 @@ class PaymentForm:
         if result.result_class is ResultClass.STATE:
             # Keep only the cause from the ledger's message, and drop its advice to use a new id. A user who followed
             # that advice and also ran --retry-refused would pay the line twice.
-            cause = result.sentence.partition(":")[0]
-            return RejectionReason(result.wire_name, result.iso_reason, f"{cause}. {_RETRY}")
+            return RejectionReason(result.wire_name, result.iso_reason, f"{result.cause}. {_RETRY}")
         if result.wire_name.startswith("exists_with"):
             return RejectionReason(result.wire_name, result.iso_reason, _PAID_OTHERWISE)
         return RejectionReason(result.wire_name, result.iso_reason, result.sentence)

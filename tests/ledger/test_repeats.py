@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Ledger, Transaction, TransferFlag
 from raftpay.ledger import CreateTransferResult as R
-from raftpay.ledger.results import repeat_sentence
+from raftpay.ledger.spent_ids import repeat_sentence
 from raftpay.ledger.types import RepeatTransactions, RepeatTransfers
 from tests.reconcile.test_replay import ACCOUNTS, OTHER, PAID, Live, send
 

@@ -235,8 +235,8 @@ def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty
         for event, outcome in send(client, events):
             counts[outcome.result.wire_name if outcome else "refused"] += 1
             if not outcome:
-                refused.append(outcome_json(event.id, outcome, is_repeat=is_repeat))
-                report_outcome(event.id, outcome, is_repeat=is_repeat)
+                refused.append(outcome_json(event.id, outcome))
+                report_outcome(event.id, outcome)
     code = ExitCode.REFUSED if refused else ExitCode.OK
     message = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
     if left := len(events) - counts.total():

@@ -164,7 +164,6 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
             client,
             transfer_of(given, kind),
             is_given=given_id is not None,
-            is_repeat=is_repeat,
             waits=given["wait_for_backup"],
         )
 
@@ -295,9 +294,7 @@ def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
     return Rejected(f"there is no {missing}, so the currency of {args.amount} is not known: correct the id")
 
 
-def _send(
-    settings: CliSettings, client: Client, event: Transfer, *, is_given: bool, is_repeat: bool, waits: bool
-) -> int:
+def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool, waits: bool) -> int:
     """Send the transfer, print its outcome and return the exit code. `is_given` says whether the user chose the id."""
     with guard_submission(settings, "transfer", event.id, is_given=is_given):
         # `sent_before` tells the client that an earlier run may have sent this id, and that it can still take effect.
@@ -306,7 +303,7 @@ def _send(
             settings.mark_done(f"The transfer {event.id} is in the ledger.")
     record = _look_up(client, event.id) if outcome.is_ok else None
     value = {
-        **outcome_json(event.id, outcome, is_repeat=is_repeat),
+        **outcome_json(event.id, outcome),
         "transfer": None if record is None else record_json(record),
     }
     if outcome.is_ok or settings.is_json:
@@ -315,7 +312,7 @@ def _send(
             *(_facts(record) if record else [("transfer", event.id)]),
         ]
         emit(value, is_json=settings.is_json, table=lambda: [key_value_table(pairs)])
-    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome, is_repeat=is_repeat)
+    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:

@@ -119,7 +119,7 @@ async def change_account(call: ApiCall, body: AccountChange) -> AccountView:
     if outcome.result.wire_name == "account_not_found":
         require_record([None], "account", call.id)
     if not outcome.is_ok:
-        raise ProblemError(refusal(outcome.result, spends_id=False))
+        raise ProblemError(refusal(outcome.result))
     return AccountView.of(*returned or await read_back(call, call.client.lookup_accounts, call.id))
 
 

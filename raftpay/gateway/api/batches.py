@@ -9,13 +9,12 @@ from raftpay.app.requests import account_of, transfer_of
 from raftpay.client import Outcomes
 from raftpay.client.outcomes import ResultKind
 from raftpay.gateway.api.accounts import NewAccount
-from raftpay.gateway.api.transfers import AnyTransferBody, correct_advice
+from raftpay.gateway.api.transfers import AnyTransferBody
 from raftpay.gateway.fields import Id
 from raftpay.gateway.handlers import ApiInput
-from raftpay.gateway.losses import advise_repeat
 from raftpay.gateway.problems import Problem, refusal
 from raftpay.gateway.routes import ApiCall, route
-from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, Transfer
 
 
 class BatchAccount(NewAccount, frozen=True, kw_only=True):
@@ -43,11 +42,13 @@ class BatchResults(Struct):
     transfers: list[ItemResult]
 
 
-def _results(items: Sequence[BatchAccount | BatchTransfer], outcomes: Outcomes[ResultKind]) -> list[ItemResult]:
+def _results(call: ApiCall, items: Sequence[Account | Transfer], outcomes: Outcomes[ResultKind]) -> list[ItemResult]:
     names = {number: outcomes[outcomes.numbers.index(number)].result.wire_name for number in set(outcomes.numbers)}
     results = [ItemResult(item.id, names[number]) for item, number in zip(items, outcomes.numbers, strict=True)]
     for place, outcome in outcomes.refused():
-        results[place].problem = refusal(outcome.result, reason=outcome.reason)
+        results[place].problem = refusal(
+            outcome.result, reason=outcome.reason, flags=items[place].flags, is_repeat=call.is_repeat
+        )
     return results
 
 
@@ -61,15 +62,11 @@ async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
     accounts: list[ItemResult] = []
     transfers: list[ItemResult] = []
     if body.accounts:
-        opened = await call.client.create_accounts([account_of(item.fields()) for item in body.accounts])
-        accounts = _results(body.accounts, opened)
+        wanted = [account_of(item.fields()) for item in body.accounts]
+        accounts = _results(call, wanted, await call.client.create_accounts(wanted))
     if body.transfers:
         # If accounts were created above, `sent_before` keeps an error from claiming that the batch had no effect.
         events = [transfer_of(item.fields()) for item in body.transfers]
-        transfers = _results(body.transfers, await call.client.create_transfers(events, sent_before=bool(accounts)))
-        for item, event in zip(transfers, events, strict=True):
-            if item.problem is not None:
-                correct_advice(item.problem, event)
-                if call.is_repeat:
-                    advise_repeat(item.problem)
+        made = await call.client.create_transfers(events, sent_before=bool(accounts))
+        transfers = _results(call, events, made)
     return BatchResults(sum(item.problem is not None for item in (*accounts, *transfers)), accounts, transfers)

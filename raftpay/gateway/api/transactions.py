@@ -64,13 +64,10 @@ async def _make(call: ApiCall, transaction: Transaction) -> TransactionView:
 
 async def _reply(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
     try:
-        check_outcome(call, outcome)
+        check_outcome(call, outcome, is_transaction=True)
     except ProblemError as error:
         places = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{at}]" for name, at in places.items() if at is not None), "")
-        if error.problem.retry == "never":
-            # Unlike a transfer, a transaction uses up its id with every refusal, so a retry needs a new id.
-            error.problem.retry = "new_id"
         raise
     returned = returned_transaction(sent, outcome)
     view = TransactionView.of(*returned or await read_back(call, call.client.lookup_transactions, sent.id))

@@ -33,7 +33,7 @@ from raftpay.gateway.handlers import (
     record_view,
     require_record,
 )
-from raftpay.gateway.problems import Problem, ProblemError, problem
+from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import ApiCall, Documented, route
 from raftpay.ledger import (
     AccountQuery,
@@ -168,22 +168,9 @@ def period_of(since: str, until: str) -> Period:
     return Period.between(since or None, until or None)
 
 
-def correct_advice(refusal: Problem, sent: Transfer) -> None:
-    """Change the retry advice to `new_id` if a partial capture was refused for exceeding its hold.
-
-    That refusal uses up the id, because a delayed duplicate could otherwise succeed after the hold is raised.
-    """
-    if refusal.code == "exceeds_pending_transfer_amount" and sent.flags & TransferFlag.KEEP_REST:
-        refusal.retry = "new_id"
-
-
 async def _make(call: ApiCall, transfer: Transfer) -> TransferJson:
     outcome, returned = await call.client.make_transfer(transfer)
-    try:
-        check_outcome(call, outcome)
-    except ProblemError as error:
-        correct_advice(error.problem, transfer)
-        raise
+    check_outcome(call, outcome, flags=transfer.flags)
     record, units = returned or await read_back(call, call.client.lookup_transfers, transfer.id)
     # A retry gets the same reply as the first request, even after a refund.
     return transfer_json(structs.replace(record, refunded=0) if record.refunded else record, units)

@@ -29,7 +29,7 @@ from msgspec import structs
 from raftpay.ledger.days import DAY_MAX, day_number
 from raftpay.ledger.fields import encode_metadata, is_id
 from raftpay.ledger.records import spendable
-from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
+from raftpay.ledger.results import CreateTransferResult, Result
 from raftpay.ledger.row import (
     ADJUST,
     CARD_FLAGS,
@@ -58,6 +58,7 @@ from raftpay.ledger.rules.transfer_validation import (
     HAS_TARGET,
     check_form,
 )
+from raftpay.ledger.spent_ids import spends_id
 from raftpay.ledger.system_rows import captured_before, has_successor, hold_id
 from raftpay.ledger.tables.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
 from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, POSTED, VOIDED, deadline, expiry_of
@@ -76,17 +77,6 @@ from raftpay.ledger.types import (
 
 CREATED: Final = CreateTransferResult.CREATED
 _KNOWN_FLAGS: Final = sum(TransferFlag)
-
-# For each result number, this says whether the refused id must be recorded, so that it can never be used again.
-# ID_ALREADY_FAILED is excluded because its id is recorded already.
-SPENDS_ID: Final = tuple(
-    result.result_class is ResultClass.STATE and result is not CreateTransferResult.ID_ALREADY_FAILED
-    for result in CreateTransferResult
-)
-_SPENDS_ID_V1: Final = tuple(
-    is_recorded and not CreateTransferResult(number).name.startswith("OVERFLOWS_")
-    for number, is_recorded in enumerate(SPENDS_ID)
-)
 
 
 class TransferCreator:
@@ -110,11 +100,8 @@ class TransferCreator:
         self._tables.roll_back_to(count, last_timestamp)
 
     def record(self, event: Transfer, result: Result) -> None:
-        """Record the id as failed if the refusal depended on the ledger's state, so that no retry can succeed later."""
-        # Also record a partial capture that exceeded its hold. Otherwise a delayed copy of it could succeed after the
-        # hold is raised, on top of the capture that the client sent instead.
-        is_late_risk = event.flags & KEEP_REST and result is CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
-        if is_late_risk or (SPENDS_ID if self.version > 1 else _SPENDS_ID_V1)[result]:
+        """Record the id as failed if the refusal spends it. In command version 1, an overflow did not."""
+        if spends_id(result, flags=event.flags) and (self.version > 1 or not result.name.startswith("OVERFLOWS_")):
             self._tables.record_failure(event.id, result)
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:

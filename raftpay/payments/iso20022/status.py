@@ -46,7 +46,8 @@ def rejection_reason(number: int) -> RejectionReason:
     if result is EXPIRED:
         advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"
         return RejectionReason("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
-    code, cause = result.iso_status_reason or "NARR", result.sentence.partition(":")[0].removesuffix(".")
+    code = result.iso_status_reason or "NARR"
+    cause = result.cause
     if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
         return RejectionReason(
             result.wire_name,
