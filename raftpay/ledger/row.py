@@ -34,6 +34,7 @@ INT64: Final = "q"
 FIRST_VERSION: Final = 1
 
 _Cells = TypeVar("_Cells", list[str], "array[int]")
+PARTIAL_REFUND_MARK: Final = 1
 
 
 class Column(Struct, frozen=True):
@@ -97,8 +98,13 @@ class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
     # and in a row that reserves the rest of a hold.
     hold_total: Annotated[int, Column("hold_totals", INT64, since=5)] = 0
     # In a row that reserves the rest of a changed hold, this is the deadline in nanoseconds, or 0 for never. In a
-    # reversal, the value 1 marks a partial refund (rules/transfers.py), because no flag bit is free for that mark.
+    # reversal, it may be PARTIAL_REFUND_MARK, because no flag bit is free for that mark.
     expires_at: Annotated[int, Column("deadlines", INT64, since=5)] = 0
+
+    @property
+    def is_partial_refund(self) -> bool:
+        """Whether this refund is marked as partial. Only those that follow a reversed refund of their payment are."""
+        return bool(self.flags & REVERSAL) and self.expires_at == PARTIAL_REFUND_MARK
 
 
 COLUMNS: Final[tuple[Column, ...]] = tuple(

@@ -384,7 +384,20 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     @property
     def expires_at(self) -> int:
         """Return the ledger time from which this access is no longer valid, or 0 if it does not expire."""
-        return int(self.role.partition(" @")[2].partition(" ")[0]) if " @" in self.role else 0
+        return int(self.role.partition(" @")[2].partition(" ")[0]) if self.has_expiry else 0
+
+    @property
+    def has_expiry(self) -> bool:
+        return " @" in self.role
+
+    @property
+    def version(self) -> int:
+        """Return the oldest command version that reads this role correctly."""
+        if self.has_expiry:
+            return TOKEN_EXPIRY_VERSION
+        if "backdate" in self.withheld:
+            return BACKDATE_RIGHT_VERSION
+        return COMMAND_VERSION_MIN if self.role == self.plain_role else SETTINGS_VERSION
 
     def until(self, expires_at: int) -> "Access":
         plain, space, rights = self.role.partition(" ")

@@ -269,9 +269,12 @@ class EpochOperations:
         self._epoch_changer.change_automatically(acts, after)
 
     def _opened_epoch(self, *, is_complete: bool) -> Epoch:
-        """Return the epoch that opens this ledger. `is_complete` is true if a synchronous backup saved every entry."""
+        """Return the epoch that opens this ledger. It keeps the old lineage only if nothing was lost.
+
+        That is so if the old cluster's last entry names this successor, or if `is_complete`: its backup was synchronous
+        in this very target, and a standby (`take_over`) or restore (`claim_ledger`) read all of it after its claim.
+        """
         epoch, own = self._machine.epoch, self._raft.bootstrap_id
-        # Keep the old lineage if nothing was lost: `is_complete`, or the old cluster's last entry names this successor.
         lineage = (
             epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
         )

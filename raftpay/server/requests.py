@@ -28,26 +28,28 @@ from raftpay.ledger.command_codec import (
     scan_transfers,
 )
 from raftpay.ledger.fields import is_valid_metadata
-from raftpay.ledger.ledger import version_of
+from raftpay.ledger.ledger import version_of, version_of_batch
 from raftpay.ledger.row import CARD_FLAGS, CONTINUING, FORCED, PENDING, TARGETED
 from raftpay.ledger.system_rows import successors_max
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
     CALLERS_VERSION,
-    CARDS_VERSION,
     COMMAND_VERSION,
     COMMAND_VERSION_MIN,
     CONDITIONS_MAX,
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
     LEGS_MAX,
-    LOSSES_VERSION,
     METADATA_BYTES_MAX,
     METADATA_PAIRS_MAX,
     REFERENCE_LENGTH_MAX,
     Account,
     AccountFlag,
     Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    RepeatTransfers,
     Request,
     Transaction,
     Transfer,
@@ -154,13 +156,6 @@ _IMPORTED: Final = int(TransferFlag.IMPORTED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
 # Transfers are scanned for these flags, because each needs a newer command version or a special right.
 _CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
-# The features that need a newer command version, newest first: (flag bit, name for error messages, that version).
-_FEATURES: Final = (
-    *((int(flag), f"the flag {flag.name}", CARDS_VERSION) for flag in TransferFlag(CARD_FLAGS)),
-    (HAS_VALUE_DATE, "a value date", CARDS_VERSION),
-    (HAS_METADATA, "metadata", CALLERS_VERSION),
-    (int(TransferFlag.MAKER_ONLY), "the flag MAKER_ONLY", CALLERS_VERSION),
-)
 
 # The first byte of an encoded batch: the msgpack header of the array [tag, events]. Other requests have more items.
 _BATCH_HEAD: Final = 0x92
@@ -262,7 +257,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     count, flags = scan_accounts(events)
     if count:
         flags = flags & HAS_METADATA | _IMPORTED * bool(flags & _IMPORTED_ACCOUNT)
-        return _checked(b"\x92\x01" + events, count, flags=flags)
+        return _checked(CreateAccounts, b"\x92\x01" + events, count, flags=flags)
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
@@ -270,7 +265,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
         raise ProtocolError(_explain(error, events, Account)) from error
     flags = HAS_METADATA * any(event.metadata for event in accounts)
     flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
-    return _checked(b"\x92\x01" + _truncate_texts(events, accounts), len(accounts), flags=flags)
+    return _checked(CreateAccounts, b"\x92\x01" + _truncate_texts(events, accounts), len(accounts), flags=flags)
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
@@ -281,7 +276,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
         if flags & (HAS_METADATA | HAS_VALUE_DATE | _CHECKED_FLAGS):
             if flags & CONTINUING and 2 * count > BATCH_EVENTS_MAX:
                 check_rows(count, successors_max(_transfers_decoder.decode(events)))
-            return _checked(encoded, count, flags=flags)
+            return _checked(CreateTransfers, encoded, count, flags=flags)
         return CheckedRequest(
             msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED, has_holds=bool(flags & PENDING)
         )
@@ -292,7 +287,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
         raise ProtocolError(_explain(error, events, Transfer)) from error
     if (flags := _flags_of(transfers)) & CONTINUING:
         check_rows(len(transfers), successors_max(transfers))
-    return _checked(b"\x92\x02" + _truncate_texts(events, transfers), len(transfers), flags=flags)
+    return _checked(CreateTransfers, b"\x92\x02" + _truncate_texts(events, transfers), len(transfers), flags=flags)
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:
@@ -310,7 +305,7 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
     if flags & CONTINUING and 2 * weight > BATCH_EVENTS_MAX:
         check_rows(weight, successors_max(leg for event in _transactions_decoder.decode(events) for leg in event.legs))
-    return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events), flags=flags)
+    return _checked(CreateTransactions, b"\x92\x06" + events, weight, copied_bytes(events), flags=flags)
 
 
 # The function that validates the encoded events, for each operation that takes a batch.
@@ -338,7 +333,9 @@ def check_single_request(act: Request, feature: str = "") -> CheckedRequest:
 
     `feature` names the request in the error message if the cluster's command version is too old for it.
     """
-    return msgspec.structs.replace(_checked(_encoder.encode(act), 1, feature), version=version_of(act))
+    encoded = _encoder.encode(act)
+    heavy = heavy_kib(len(encoded), 1) if feature else 0
+    return CheckedRequest(Raw(encoded), len(encoded), 1, version=version_of(act), feature=feature, heavy_kib=heavy)
 
 
 def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
@@ -390,7 +387,8 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
 def as_repeat(request: CheckedRequest) -> CheckedRequest:
     """Return a copy of the batch, marked as resent after a data loss, so that a refusal does not use up an id."""
-    return msgspec.structs.replace(request, is_repeat=True, version=LOSSES_VERSION, feature="a repeat")
+    version, _ = version_of_batch(RepeatTransfers)
+    return msgspec.structs.replace(request, is_repeat=True, version=version, feature="a repeat")
 
 
 def with_caller(request: CheckedRequest, name: str) -> CheckedRequest:
@@ -410,13 +408,10 @@ def describe_decode_error(error: Exception) -> tuple[str, str]:
     return complaint["path"] or "", what[:1].lower() + what[1:]
 
 
-def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 0, *, flags: int = 0) -> CheckedRequest:
+def _checked(kind: type, encoded: bytes, event_count: int, copied: int = 0, *, flags: int = 0) -> CheckedRequest:
     if event_count == 0:
         raise ProtocolError("events: found none, expected at least one")
-    version = CALLERS_VERSION if feature else COMMAND_VERSION_MIN
-    for flag, name, since in _FEATURES if flags else ():
-        if flags & flag and since > version:
-            feature, version = name, since
+    version, feature = version_of_batch(kind, flags)
     heavy = heavy_kib(len(encoded) + copied, event_count) if feature else 0
     return CheckedRequest(
         msgspec.Raw(encoded),

@@ -162,7 +162,7 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
     tables.access[entry.name] = entry
     if "backdate" in entry.withheld:
         tables.require_version(BACKDATE_RIGHT_VERSION)
-    if " @" in entry.role:
+    if entry.has_expiry:
         tables.require_version(TOKEN_EXPIRY_VERSION)
     if "force" in entry.extra:
         tables.use_cards()

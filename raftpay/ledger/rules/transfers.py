@@ -36,6 +36,7 @@ from raftpay.ledger.row import (
     FORCED,
     KEEP_REST,
     NOTE,
+    PARTIAL_REFUND_MARK,
     PENDING,
     POST,
     REVERSAL,
@@ -228,7 +229,7 @@ class TransferCreator:
         if event.flags & TAKE_REST:
             # TAKE_REST refunds all that is left, so it cannot match a partial refund. Use the gross refunded amount
             # here, so that reversing a refund never changes the result of a retry.
-            is_marked = self.version >= NET_REFUNDS_VERSION and found.expires_at
+            is_marked = self.version >= NET_REFUNDS_VERSION and found.is_partial_refund
             is_partial = found.flags & REVERSAL and (
                 is_marked or self._transfers.reversed_amounts.of(found.link) < found.target_amount
             )
@@ -549,5 +550,5 @@ class TransferCreator:
             code=code,
             target=target,
             hold_total=hold_total,
-            expires_at=int(is_marked),
+            expires_at=PARTIAL_REFUND_MARK if is_marked else 0,
         )
