@@ -5,7 +5,7 @@ cdef class Engine(TransferRules):
     """Applies TransferCommands to the ledger's tables and expires holds, calling Python for the rare cases.
 
     `ask` is the Python fallback for a chain of transfers, and `ask_transaction` for a transaction. `spends_id` is
-    SPENDS_ID of ledger/rules/transfers.py. `answered` counts the transfers, legs and reversals of transactions that
+    SPENDS_ID of ledger/spent_ids.py. `answered` counts the transfers, legs and reversals of transactions that
     were decided without Python.
 
     Adding `_shift` to an event's index gives the index of its result, and the offset of its time. `_name` is the sender
