@@ -39,7 +39,7 @@ export PYTHONDONTWRITEBYTECODE =
 	touch $@
 
 # Without a C compiler this is a warning: the ledger then runs as Python.
-.venv/compiled: .venv/installed hatch_build.py raftpay/ledger/results.py $(wildcard raftpay/native/*.pyx raftpay/native/*.pxi)
+.venv/compiled: .venv/installed hatch_build.py raftpay/ledger/results.py $(wildcard raftpay/native/*.pyx raftpay/native/*/*.pxi)
 	$(BIN)/python hatch_build.py
 	touch $@
 

@@ -86,9 +86,10 @@ def compiler_command() -> list[str]:
 
 
 def parts_of(source: Path) -> list[Path]:
-    """Returns NAME.pyx, the files NAME_*.pxi that it includes, and for applying.pyx the file of the result numbers."""
+    """Returns NAME.pyx, the files that it includes, and for applying.pyx the file of the result numbers."""
     results = [source.parents[1] / RESULTS] if source.stem == "applying" else []
-    return [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi")), *results]
+    included = re.findall(r'\ninclude "(.+)"', source.read_text("utf-8"))
+    return [source, *(source.parent / part for part in included), *results]
 
 
 def result_constants(results: Path) -> str:

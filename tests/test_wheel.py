@@ -36,7 +36,7 @@ def test_a_wheel_with_the_compiled_ledger_is_for_other_machines_too(tmp_path: Pa
     with ZipFile(wheel) as files:
         modules = [name for name in files.namelist() if name.endswith(".so")]
     assert "-manylinux_2_" in wheel.name
-    assert len(modules) == 4
+    assert len(modules) == len([*(ROOT / hatch_build.FOLDER).glob("*.pyx")])
 
 
 def test_without_a_compiler_there_is_a_wheel_and_one_warning(tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ def _cataloged(disk: RealDisk, previous: bytes, present: set[str]) -> Iterator[M
     for name in filter(is_catalog, disk.list(DERIVED_FOLDER)):
         catalog = read_catalog(disk, f"{DERIVED_FOLDER}/{name}")
         if catalog is not None and catalog.manifest(0).previous == previous:
-            for manifest in map(catalog.manifest, range(len(catalog.summaries))):
+            for manifest in map(catalog.manifest, range(len(catalog.entries))):
                 if not present.issuperset(manifest.file_names):
                     return
                 yield manifest

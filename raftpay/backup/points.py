@@ -23,7 +23,7 @@ from raftpay.history.chain import manifest_from_metadata, number_in
 from raftpay.history.columns import TRANSFERS, tables_of
 from raftpay.history.index.id_ranges import is_any_within, sortable
 from raftpay.history.parquet.store import ExpectedRows, ParquetStore
-from raftpay.history.summaries import decode_outline, decode_summary
+from raftpay.history.summaries import decode_summary, decode_summary_file
 from raftpay.ledger import TransferFlag
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.ledger import time_after
@@ -252,8 +252,8 @@ class _PointSearch:
             if file.name.endswith(LIST_SUFFIX):
                 named += decode_list(file.name, data)
             else:
-                outlines = map(decode_outline, decode_summary(file.name, data))
-                ruled_out.update(one.manifest.number for one in outlines if not is_any_within(wanted, one.ids))
+                summaries = map(decode_summary, decode_summary_file(file.name, data))
+                ruled_out.update(one.manifest.number for one in summaries if not is_any_within(wanted, one.ids))
         unsearched = set(named) - self._searched
         found = (file for file in unsearched if is_segment_file(file.name) and f"-{TRANSFERS.name}." in file.name)
         return sorted((file for file in found if number_in(file.name) not in ruled_out), key=lambda file: file.name)

@@ -26,7 +26,7 @@ from raftpay.history.derivation import BackgroundDeriver
 from raftpay.history.files import parts_of, publish, sha256, state_file
 from raftpay.history.groups import GroupFiles
 from raftpay.history.index.account_index import AccountSegmentIndex
-from raftpay.history.index.catalog import SealedSegments, SegmentSummary
+from raftpay.history.index.catalog import CatalogEntry, SealedSegments
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.history.index.lookup_format import LookupHeader, encode_lookup, read_header, without_notes
 from raftpay.history.index.lookup_reader import LookupFile, open_lookup
@@ -44,7 +44,7 @@ from raftpay.history.missing import (
     read_marker,
 )
 from raftpay.history.parquet.store import ParquetStore, TableStore
-from raftpay.history.summaries import SummaryFiles, outline_of
+from raftpay.history.summaries import SummaryFiles, summary_of
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, temporary_name
 from raftpay.storage.background import Steps
@@ -224,14 +224,14 @@ class Archive:
 
     def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
         """Write the segment's lookup file and summary, add it to the key index, and then make it visible to readers."""
-        number, outline = manifest.number, outline_of(segment, manifest)
+        number, summary = manifest.number, summary_of(segment, manifest)
         is_missing = number in self.sealed.missing
-        if is_missing and outline != self.summaries.outlines[number]:
+        if is_missing and summary != self.summaries.encoded[number]:
             raise StorageError(f"segment {number} differs from the summary that this node relied on. {REBUILD_ADVICE}")
         yield from publish(self.disk, lookup_name(manifest), self._encode_lookup(segment, manifest, files))
         header = self._read_header(lookup_name(manifest))
         self.summaries.expect(number)
-        yield from self.summaries.add(number, outline)
+        yield from self.summaries.add(number, summary)
         if not self.index.covers(number):
             yield from self.index.add(segment, manifest, is_fetched=is_missing)
         if is_missing:
@@ -348,7 +348,7 @@ class Archive:
                 self.disk.remove(error.name)
             raise
         first, missing = self.segments, self.sealed.missing
-        if (both := min(first, len(known))) and known[both - 1].outline.manifest.digest != self._previous(both):
+        if (both := min(first, len(known))) and known[both - 1].summary.manifest.digest != self._previous(both):
             raise CorruptionError(f"segment {both - 1} of the snapshot differs from the one on this disk")
         self.summaries.take([segment.encoded for segment in known])
         if len(known) <= first:
@@ -356,7 +356,7 @@ class Archive:
         yield from mark_partial(self.disk, named)
         self._marked = named
         numbers = (*missing.newest_first(range(first)), *range(first, len(known)))
-        self.sealed.missing = MissingSegments({number: known[number].outline for number in numbers})
+        self.sealed.missing = MissingSegments({number: known[number].summary for number in numbers})
         self.sealed.append_known(known[first:])
         self._groups.load_lists(named)
         yield from self._groups.write()
@@ -367,8 +367,8 @@ class Archive:
         here = set(self._names(chain.FOLDER))
         absent = (number for number, one in enumerate(marked) if any(file.name not in here for file in one.files))
         numbers = (*absent, *self.index.gaps(len(marked)))
-        self.sealed.missing = MissingSegments({number: marked[number].outline for number in numbers})
-        for manifest in (one.outline.manifest for one in marked):
+        self.sealed.missing = MissingSegments({number: marked[number].summary for number in numbers})
+        for manifest in (one.summary.manifest for one in marked):
             name = lookup_name(manifest)
             if manifest.number not in self.sealed.missing and (header := self._chain_reader.header(name)) is not None:
                 self.sealed.replace_files(manifest, header.files)
@@ -477,7 +477,7 @@ class Archive:
         if (known := self.opened.pop(number, None)) is not None:
             known.close()
 
-    def _header_of(self, name: str) -> SegmentSummary | None:
+    def _header_of(self, name: str) -> CatalogEntry | None:
         """Return the summary of the segment whose number is in this file name, or None if there is no such segment."""
         number = chain.number_in(name)
         return self.sealed.headers[number] if 0 <= number < self.segments else None

@@ -3,7 +3,7 @@
 A segment's rows never change. If a hold ends or a transfer is refunded later, that is recorded in a new row. The digest
 covers the values and not the bytes of a file, so nodes that compress differently still agree on it.
 
-A text column is either a list of str or a `native.Texts`, a compiled type that keeps all strings in one buffer.
+A text column is either a list of str or a `native.TextColumn`, a compiled type that keeps all strings in one buffer.
 """
 
 import hashlib
@@ -53,40 +53,42 @@ def part_of(texts: Sequence[str], rows: slice) -> Sequence[str]:
     """Return the strings in `rows`, in a column of the same type. A whole column is not copied."""
     if rows.start == 0 and rows.stop >= len(texts):
         return texts
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.part(rows.start, min(rows.stop, len(texts)))
     return texts[rows]
 
 
 def utf8_of(texts: Sequence[str]) -> bytes:
     """Return all strings of a column, concatenated and encoded as UTF-8."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.utf8()
     return b"".join(["".join(piece).encode() for piece in pieces_of(texts)])
 
 
 def utf8_view_of(texts: Sequence[str]) -> memoryview:
     """Return what `utf8_of` does, without a copy if possible. The column must not change while the result exists."""
-    return texts.utf8_view() if native.IS_COMPILED and isinstance(texts, native.Texts) else memoryview(utf8_of(texts))
+    return (
+        texts.utf8_view() if native.IS_COMPILED and isinstance(texts, native.TextColumn) else memoryview(utf8_of(texts))
+    )
 
 
 def ends_of(texts: Sequence[str]) -> NDArray[np.int64]:
     """Return the byte offset at which each string ends in the result of `utf8_of`."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return np.asarray(texts.ends())
     return np.fromiter(accumulate(len(text.encode()) for text in texts), np.int64, len(texts))
 
 
 def lengths_of(texts: Sequence[str]) -> NDArray[np.uint32]:
     """Return the number of characters in each string."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return np.asarray(texts.lengths()).view("<u4")
     return np.concatenate([np.empty(0, "<u4"), *(np.fromiter(map(len, piece), "<u4") for piece in pieces_of(texts))])
 
 
 def extremes_of(texts: Sequence[str], rows: slice) -> tuple[bytes, bytes]:
     """Return the smallest and the largest string among `rows`, encoded as UTF-8."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.extremes(rows.start, rows.stop)
     return min(texts[rows]).encode(), max(texts[rows]).encode()
 
@@ -382,7 +384,7 @@ def _columns(table: TableSchema, first: int, cells: dict[str, Any]) -> TableColu
 
 
 def _compact(texts: list[str]) -> list[str]:
-    """Return the column as a `native.Texts` if there is compiled code."""
+    """Return the column as a `native.TextColumn` if there is compiled code."""
     return joined_texts(pieces_of(texts)) if isinstance(texts, list) else texts
 
 

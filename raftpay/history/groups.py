@@ -37,7 +37,7 @@ class GroupFiles:
         An intact copy of the catalog's file list shows that this node wrote those very files.
         """
         is_next = catalog.manifest(0).previous == (self._sealed.manifest(-1).digest if self._sealed else genesis)
-        return is_next and len(catalog.summaries) == self._size and self._is_here(catalog.listed)
+        return is_next and len(catalog.entries) == self._size and self._is_here(catalog.listed)
 
     def load_lists(self, named: Iterable[StateFile]) -> None:
         """Use the lists that a snapshot names, as they are on this disk."""

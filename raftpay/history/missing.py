@@ -19,7 +19,7 @@ from raftpay.history.chain import FOLDER, number_in
 from raftpay.history.files import publish
 from raftpay.history.index.id_ranges import IdRange, RangeUnion, SortableId, is_any_within, sortable
 from raftpay.history.index.keys import Bounds, PackedKeys, places_within, widest
-from raftpay.history.summaries import SegmentOutline, decode_outline, decode_summary
+from raftpay.history.summaries import SegmentSummary, decode_summary, decode_summary_file
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -66,9 +66,9 @@ def read_marker(disk: Disk) -> list[StateFile]:
 
 
 class KnownSegment(NamedTuple):
-    """A segment as a snapshot describes it: its outline, both decoded and as stored, and its files."""
+    """A segment as a snapshot describes it: its summary, both decoded and as stored, and its files."""
 
-    outline: SegmentOutline
+    summary: SegmentSummary
     encoded: bytes
     files: list[StateFile]
 
@@ -87,16 +87,16 @@ def known_segments(disk: Disk, named: Sequence[StateFile], genesis: bytes) -> li
     found, previous = list[KnownSegment](), genesis
     for name in (file.name for file in named if file.name.endswith(SUMMARY_SUFFIX)):
         try:
-            outlines = decode_summary(name, _read(disk, name))
+            summaries = decode_summary_file(name, _read(disk, name))
         except CorruptionError as error:
             raise DamagedFileError(name, str(error)) from error
-        for encoded in outlines:
-            outline, own = decode_outline(encoded), files.pop(len(found), [])
-            manifest = outline.manifest
+        for encoded in summaries:
+            summary, own = decode_summary(encoded), files.pop(len(found), [])
+            manifest = summary.manifest
             is_next = (manifest.number, manifest.previous) == (len(found), previous)
             if not is_next or manifest.file_names != sorted(file.name for file in own):
                 raise DamagedFileError(name, f"{name}: does not continue the history at segment {len(found)}")
-            found.append(KnownSegment(outline, encoded, own))
+            found.append(KnownSegment(summary, encoded, own))
             previous = manifest.digest
     if files:
         raise CorruptionError(f"no summary describes segment {min(files)} of the history")
@@ -123,18 +123,18 @@ class MissingSegments:
     A segment is removed only after it has become readable, so a caller must ask here before it reads.
     """
 
-    def __init__(self, outlines: Mapping[int, SegmentOutline]) -> None:
-        numbers = sorted(outlines, reverse=True)
+    def __init__(self, summaries: Mapping[int, SegmentSummary]) -> None:
+        numbers = sorted(summaries, reverse=True)
         self._count = len(numbers)
         # By segment number: 1 if it is missing, and the range of rows that its rows refer to.
         self._flags = bytearray(numbers[0] + 1 if numbers else 0)
         self._targets = np.zeros((2, len(self._flags)), np.int64)
-        for number, outline in outlines.items():
+        for number, summary in summaries.items():
             self._flags[number] = 1
-            self._targets[:, number] = outline.target_first, outline.target_end
+            self._targets[:, number] = summary.target_first, summary.target_end
         self._blocks: list[_Block] = []
         for first in range(0, len(numbers), _BLOCK_SEGMENTS):
-            some = [(number, outlines[number].ids) for number in numbers[first : first + _BLOCK_SEGMENTS]]
+            some = [(number, summaries[number].ids) for number in numbers[first : first + _BLOCK_SEGMENTS]]
             self._blocks.append(_Block(some, RangeUnion(one for _, ranges in some for one in ranges)))
         self._union = RangeUnion(one for block in self._blocks for one in block.union.ranges)
         self._bounds: Bounds = widest({family: (least, greatest)} for family, least, greatest in self._union.ranges)

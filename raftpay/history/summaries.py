@@ -31,7 +31,7 @@ _START: Final = b"raftpayO\1\0\0\0"
 _CRC_BYTES: Final = 4
 
 
-class SegmentOutline(msgspec.Struct, frozen=True, array_like=True):
+class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     """What a summary file says about one segment."""
 
     manifest: Manifest
@@ -45,37 +45,37 @@ class SegmentOutline(msgspec.Struct, frozen=True, array_like=True):
     target_end: int
 
 
-decode_outline: Final = msgspec.msgpack.Decoder(SegmentOutline).decode
-_decode_outlines: Final = msgspec.msgpack.Decoder(list[bytes]).decode
+decode_summary: Final = msgspec.msgpack.Decoder(SegmentSummary).decode
+_decode_summaries: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-def outline_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
-    """Return the encoded `SegmentOutline` of a segment."""
+def summary_of(segment: SegmentColumns, manifest: Manifest) -> bytes:
+    """Return the encoded `SegmentSummary` of a segment."""
     numbers = segment.transfers.numbers
     times, targets = numbers["timestamp"], numbers["link"][numbers["flags"] & TARGETED != 0]
-    outline = SegmentOutline(
+    summary = SegmentSummary(
         manifest,
         *((int(times.min()), int(times.max())) if len(times) else (1, 0)),
         ranges_of(PackedKeys.of(segment.ids)),
         *((int(targets.min()), int(targets.max()) + 1) if len(targets) else (0, 0)),
     )
     # Copy the result to free unused memory: msgspec may return it in a larger buffer than it needs.
-    return bytes(memoryview(msgspec.msgpack.encode(outline)))
+    return bytes(memoryview(msgspec.msgpack.encode(summary)))
 
 
-def encode_summary(outlines: list[bytes]) -> bytes:
-    body = msgspec.msgpack.encode(outlines)
+def encode_summary_file(summaries: list[bytes]) -> bytes:
+    body = msgspec.msgpack.encode(summaries)
     return _START + crc32c(body).to_bytes(_CRC_BYTES, "little") + body
 
 
-def decode_summary(name: str, data: bytes) -> list[bytes]:
-    """Return the encoded outlines in a summary file. Raises CorruptionError if it is damaged or has another name."""
+def decode_summary_file(name: str, data: bytes) -> list[bytes]:
+    """Return the encoded summaries in a summary file. Raises CorruptionError if it is damaged or has another name."""
     crc, body = data[len(_START) : len(_START) + _CRC_BYTES], data[len(_START) + _CRC_BYTES :]
     if not data.startswith(_START) or crc32c(body).to_bytes(_CRC_BYTES, "little") != crc:
         raise CorruptionError(f"{name}: not a summary of segments, or its crc is wrong")
     with suppress(msgspec.DecodeError):
-        if (outlines := _decode_outlines(body)) and summary_name(decode_outline(outlines[-1]).manifest) == name:
-            return outlines
+        if (summaries := _decode_summaries(body)) and summary_name(decode_summary(summaries[-1]).manifest) == name:
+            return summaries
     raise CorruptionError(f"{name}: not the summary of the segments that its name says")
 
 
@@ -93,8 +93,8 @@ class SummaryFiles:
         read: Callable[[int], tuple[SegmentColumns, Manifest]],
     ) -> None:
         self._disk, self._group_segments, self._manifest_of, self._read = disk, group_segments, manifest_of, read
-        # The encoded outline of each segment by its number, as far as it is known.
-        self.outlines: dict[int, bytes] = {}
+        # The encoded summary of each segment by its number, as far as it is known.
+        self.encoded: dict[int, bytes] = {}
         # The segments whose summary file has yet to be written.
         self._unwritten: set[int] = set()
         # The descriptions of the files that `covering` has returned, by the number of their last segment.
@@ -108,10 +108,10 @@ class SummaryFiles:
         return range(number + 1 - (place if place == self._group_segments else place & -place), number + 1)
 
     def _content(self, number: int) -> bytes:
-        return encode_summary([self.outlines[one] for one in self._span(number)])
+        return encode_summary_file([self.encoded[one] for one in self._span(number)])
 
     def load(self, names: Iterable[str], segments: int, is_missing: Callable[[int], bool]) -> None:
-        """Read the outlines of the first `segments` segments from the files among `names`. Skip damaged files.
+        """Read the summaries of the first `segments` segments from the files among `names`. Skip damaged files.
 
         Missing segments get their own files when they arrive.
         """
@@ -128,27 +128,27 @@ class SummaryFiles:
     def _try_load(self, span: range) -> bool:
         name = summary_name(self._manifest_of(span[-1]))
         try:
-            outlines = decode_summary(name, read_whole(self._disk, name)) if self._disk.exists(name) else []
+            summaries = decode_summary_file(name, read_whole(self._disk, name)) if self._disk.exists(name) else []
         except CorruptionError:
             return False
-        if len(outlines) == len(span):
-            self.outlines.update(zip(span, outlines, strict=True))
-        return len(outlines) == len(span)
+        if len(summaries) == len(span):
+            self.encoded.update(zip(span, summaries, strict=True))
+        return len(summaries) == len(span)
 
-    def take(self, outlines: list[bytes]) -> None:
-        """Learn the outlines of all segments, from fetched files that cover them."""
-        self.outlines.update(enumerate(outlines))
-        self._unwritten.difference_update(self._ends(len(outlines)))
+    def take(self, summaries: list[bytes]) -> None:
+        """Learn the summaries of all segments, from fetched files that cover them."""
+        self.encoded.update(enumerate(summaries))
+        self._unwritten.difference_update(self._ends(len(summaries)))
 
     def expect(self, number: int) -> None:
         """Note that a segment is about to be added, so that `work` writes its summary file unless `add` does."""
         self._unwritten.add(number)
 
-    def add(self, number: int, outline: bytes) -> Steps:
-        """Write the summary file of a segment. If it covers others whose outlines are unknown, leave it to `work`."""
-        self.outlines[number] = outline
-        if number in self._unwritten and all(one in self.outlines for one in self._span(number)):
-            yield from publish(self._disk, summary_name(decode_outline(outline).manifest), [self._content(number)])
+    def add(self, number: int, summary: bytes) -> Steps:
+        """Write the summary file of a segment. If it covers others whose summaries are unknown, leave it to `work`."""
+        self.encoded[number] = summary
+        if number in self._unwritten and all(one in self.encoded for one in self._span(number)):
+            yield from publish(self._disk, summary_name(decode_summary(summary).manifest), [self._content(number)])
             self._unwritten.discard(number)
 
     def is_written(self, manifest: Manifest, *, is_missing: bool) -> bool:
@@ -193,8 +193,8 @@ class SummaryFiles:
         self._is_deferred = True
         if (number := min(self._unwritten, default=segments)) >= segments:
             return
-        number = next(one for one in self._span(number) if one not in self.outlines or one == number)
-        outline = self.outlines.get(number) or outline_of(*self._read(number))
+        number = next(one for one in self._span(number) if one not in self.encoded or one == number)
+        summary = self.encoded.get(number) or summary_of(*self._read(number))
         yield
-        yield from self.add(number, outline)
+        yield from self.add(number, summary)
         self._is_deferred = False

@@ -37,7 +37,7 @@ from raftpay.history.columns import (
 from raftpay.history.index.keys import Fingerprints, KeyHasher, KeyKind, PackedKeys
 from raftpay.history.index.pages import check_pages
 from raftpay.history.parquet.store import TableStore
-from raftpay.history.summaries import decode_summary, outline_of
+from raftpay.history.summaries import decode_summary_file, summary_of
 from raftpay.ledger.fields import decode_metadata, encode_metadata
 from raftpay.ledger.row import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, TARGETED, VOID
 from raftpay.ledger.sealed_history import BalanceColumns
@@ -69,7 +69,7 @@ def check_derived(name: str, open_file: OpenFile) -> Steps:
         if name.endswith(LIST_SUFFIX):
             decode_list(name, file.pread(file.size(), 0))
         elif name.endswith(SUMMARY_SUFFIX):
-            decode_summary(name, file.pread(file.size(), 0))
+            decode_summary_file(name, file.pread(file.size(), 0))
         else:
             yield from check_pages(file)
     finally:
@@ -198,7 +198,7 @@ def _summary_problems(disk: Disk, segment: SegmentColumns, manifest: Manifest) -
     """Yield a message if the segment's summary is wrong, because a node that relied on it could accept an id twice."""
     name = summary_name(manifest)
     try:
-        if disk.exists(name) and decode_summary(name, read_whole(disk, name))[-1] != outline_of(segment, manifest):
+        if disk.exists(name) and decode_summary_file(name, read_whole(disk, name))[-1] != summary_of(segment, manifest):
             yield f"{name}: does not describe the rows of its segment"
     except CorruptionError as error:
         yield str(error)

@@ -2,7 +2,7 @@
 
 Metadata is a small map of strings. It is stored as a JSON object with sorted keys and no whitespace, or as "" if it is
 empty. Equal maps have equal texts, so rows can be compared and hashed by that text, and SQL can read it as JSON. This
-encoding must never change. native/applying_metadata.pxi writes the same text.
+encoding must never change. native/commands/metadata.pxi writes the same text.
 """
 
 import re

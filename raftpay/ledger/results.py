@@ -6,7 +6,7 @@ format, so a released number never changes its meaning. New results get new numb
 order of an enum is only roughly that of the checks. The checks themselves are in rules/. The compiled ledger
 gets its numbers from this file when it is built, so compile it again after any change here.
 
-Receipts are on the hot path, so they are encoded as msgpack arrays. native/applying_receipts.pxi writes the same bytes.
+Receipts are on the hot path, so they are encoded as msgpack arrays. native/rules/receipts.pxi writes the same bytes.
 """
 
 from enum import Enum, IntEnum

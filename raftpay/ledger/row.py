@@ -123,7 +123,7 @@ def columns_of(version: int) -> list[Column]:
 
 def new_texts() -> list[str]:
     """Return an empty text column, using the compact compiled type if it is available."""
-    return native.Texts() if native.IS_COMPILED else []
+    return native.TextColumn() if native.IS_COMPILED else []
 
 
 def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
@@ -210,7 +210,7 @@ class RowColumns:
 
 def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
     """Return a copy of one column with only the values whose entry in `is_kept` is 1."""
-    if native.IS_COMPILED and isinstance(cells, array | native.Texts):
+    if native.IS_COMPILED and isinstance(cells, array | native.TextColumn):
         return native.applying.selected(cells, bytes(is_kept))
     kept = cells[:0]
     kept.extend(compress(cells, is_kept))
@@ -238,7 +238,7 @@ def has_values(cells: "array[int] | list[str]") -> bool:
     """Return whether any cell of the column is not 0 or the empty text."""
     if isinstance(cells, array):
         return cells.tobytes() != bytes(cells.itemsize * len(cells))
-    if native.IS_COMPILED and isinstance(cells, native.Texts):
+    if native.IS_COMPILED and isinstance(cells, native.TextColumn):
         return cells.count_bytes(0, len(cells)) > 0
     return any(cells)
 
@@ -341,7 +341,7 @@ class RowBlock(RowColumns):
 
     def count_metadata_bytes(self) -> int:
         texts = self.metadata
-        if native.IS_COMPILED and isinstance(texts, native.Texts):
+        if native.IS_COMPILED and isinstance(texts, native.TextColumn):
             return texts.ends()[-1] if texts else 0
         return len("".join(texts).encode())
 

@@ -6,22 +6,22 @@ The Python code in ledger/ is the specification, and both work on the same table
 transfer, an import, an overflow, a hold that is only on disk) is handed to Python with its linked chain, and the batch
 then continues here. tests/ledger/both_ways.py compares the two implementations.
 
-    applying_columns.pxi   Texts, a compact replacement for a list of str
-    applying_tables.pxi    IdRows and Deadlines, which replace a dict and a heap
-    applying_events.pxi    parses a transfer
-    applying_metadata.pxi  encodes metadata as it is stored
-    applying_commands.pxi  TransferCommand, which parses a log entry
-    applying_accounts.pxi  the ids and currencies of the accounts, and their old values for views
-    applying_openings.pxi  AccountBatch, which opens accounts, like ledger/rules/accounts.py
-    applying_histories.pxi RowLists, which has each account's rows in memory
-    applying_rows.pxi      adds rows and rolls them back, like ledger/tables/ledger_tables.py
-    applying_sums.pxi      sums account balances, like ledger/tables/totals.py
-    applying_receipts.pxi  encodes the receipt of a transaction
-    applying_checks.pxi    the checks that need only a row and the balances
-    applying_rights.pxi    Rights, which says what a caller may see and do, like ledger/rules/permissions.py
-    applying_transfers.pxi TransferRules, which applies one transfer, like ledger/rules/transfers.py
-    applying_rules.pxi     Engine, which applies commands, chains and transactions, like the rest of ledger/rules/
-    applying_screening.pxi Screening, which spares most writes of a limited caller the leader's checks in Python
+    tables/columns.pxi            TextColumn, a compact replacement for a list of str
+    tables/ids_and_deadlines.pxi  IdRows and Deadlines, which replace a dict and a heap
+    commands/events.pxi           parses a transfer
+    commands/metadata.pxi         encodes metadata as it is stored
+    commands/log_entries.pxi      TransferCommand, which parses a log entry
+    tables/accounts.pxi           the ids and currencies of the accounts, and their old values for views
+    rules/openings.pxi            AccountBatch, which opens accounts, like ledger/rules/accounts.py
+    tables/histories.pxi          RowLists, which has each account's rows in memory
+    tables/rows.pxi               adds rows and rolls them back, like ledger/tables/ledger_tables.py
+    tables/sums.pxi               sums account balances, like ledger/tables/totals.py
+    rules/receipts.pxi            encodes the receipt of a transaction
+    rules/checks.pxi              the checks that need only a row and the balances
+    rules/rights.pxi              Rights: what a caller may see and do, like ledger/rules/permissions.py
+    rules/transfers.pxi           TransferRules, which applies one transfer, like ledger/rules/transfers.py
+    rules/batches.pxi             CommandApplier, which applies commands, chains and transactions
+    rules/screening.pxi           Screening, which spares most limited writes the leader's checks in Python
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Row numbers
 and times have 64 bits.
@@ -97,7 +97,7 @@ cdef enum:
     # Memory is prefetched this many transfers ahead.
     AHEAD = 12
     STEP = 6
-    # Each column of the open block gets this much extra capacity, to avoid cache conflicts (see View.reserve).
+    # Each column of the open block gets this much extra capacity, to avoid cache conflicts (see TypedRows.reserve).
     SPARE_CELLS = 40
     # A binary search first tries the items within this distance of an interpolated guess.
     NEAR = 8
@@ -154,19 +154,19 @@ cdef int64 AMOUNT_MAX = 0x7FFFFFFFFFFFFFFF, PAYLOAD_BYTES_MAX = 0xFFFFFFFF
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE
 
-include "applying_columns.pxi"
-include "applying_tables.pxi"
-include "applying_events.pxi"
-include "applying_metadata.pxi"
-include "applying_commands.pxi"
-include "applying_accounts.pxi"
-include "applying_openings.pxi"
-include "applying_histories.pxi"
-include "applying_rows.pxi"
-include "applying_sums.pxi"
-include "applying_receipts.pxi"
-include "applying_checks.pxi"
-include "applying_rights.pxi"
-include "applying_transfers.pxi"
-include "applying_rules.pxi"
-include "applying_screening.pxi"
+include "tables/columns.pxi"
+include "tables/ids_and_deadlines.pxi"
+include "commands/events.pxi"
+include "commands/metadata.pxi"
+include "commands/log_entries.pxi"
+include "tables/accounts.pxi"
+include "rules/openings.pxi"
+include "tables/histories.pxi"
+include "tables/rows.pxi"
+include "tables/sums.pxi"
+include "rules/receipts.pxi"
+include "rules/checks.pxi"
+include "rules/rights.pxi"
+include "rules/transfers.pxi"
+include "rules/batches.pxi"
+include "rules/screening.pxi"

@@ -1,13 +1,13 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False
 """Reads rows from memory and from the lookup files on disk, and encodes them straight into a reply.
 
-    paging_records.pxi  writes and verifies the records of a row-major lookup file
-    paging_files.pxi    File and Cache, which read lookup files
-    paging_index.pxi    Run, which searches a file of the key index or of the index by account
-    paging_output.pxi   Output and Form, which write msgpack
-    paging_rows.pxi     RowReader, which loads and encodes one row
-    paging_walks.pxi    Walk and Page, which keep track of a query of the Replier
-    paging_replies.pxi  Replier, which answers a whole query at once if nothing must be waited for
+    queries/records.pxi  writes and verifies the records of a row-major lookup file
+    queries/files.pxi    File and Cache, which read lookup files
+    queries/index.pxi    Run, which searches a file of the key index or of the index by account
+    queries/output.pxi   Output and Form, which write msgpack
+    queries/rows.pxi     RowReader, which loads and encodes one row
+    queries/walks.pxi    Walk and Page, which keep track of a query of the Replier
+    queries/replies.pxi  Replier, which answers a whole query at once if nothing must be waited for
 
 Pager, in this file, reads the part of an account's page that is on disk, for the queries that Replier leaves to Python.
 The Python code that each class names is its specification.
@@ -54,13 +54,13 @@ cdef enum:
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE
 
-include "paging_records.pxi"
-include "paging_files.pxi"
-include "paging_index.pxi"
-include "paging_output.pxi"
-include "paging_rows.pxi"
-include "paging_walks.pxi"
-include "paging_replies.pxi"
+include "queries/records.pxi"
+include "queries/files.pxi"
+include "queries/index.pxi"
+include "queries/output.pxi"
+include "queries/rows.pxi"
+include "queries/walks.pxi"
+include "queries/replies.pxi"
 
 
 @cython.final
@@ -87,7 +87,7 @@ cdef class Pager(RowReader):
         cdef tuple names = query.names
         cdef list rows = []
         cdef File file
-        cdef Span entries
+        cdef Range entries
         ids, currencies = names or (None, None)
         self._begin(ids, currencies)
         self._encoded = 0

@@ -334,7 +334,6 @@ def packed_rows(tuple columns not None, array places not None):
     return packed
 
 
-include "sealing_index.pxi"
-include "sealing_pages.pxi"
-include "sealing_search.pxi"
-include "sealing_syncs.pxi"
+include "indexes/packed_texts.pxi"
+include "indexes/keys_and_filters.pxi"
+include "indexes/pages.pxi"

@@ -179,7 +179,7 @@ class SyncThread:
     def _run(self) -> None:
         while True:
             if self._is_compiled:
-                native.sealing.serve_syncs(self._orders_out, self._outcomes_in)
+                native.syncing.serve_syncs(self._orders_out, self._outcomes_in)
             if (job := self._jobs.get()) is None:
                 return
             error: StorageError | None = None

@@ -12,7 +12,7 @@ from raftpay.history import chain
 from raftpay.history.archive import Archive
 from raftpay.history.missing import MARKER, is_partial
 from raftpay.history.queries import SealedFiles
-from raftpay.history.summaries import decode_outline, decode_summary, encode_summary
+from raftpay.history.summaries import decode_summary, decode_summary_file, encode_summary_file
 from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.lab.sim.instrumented_parts import WatchedArchive
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
@@ -297,8 +297,8 @@ def test_a_summary_that_hides_an_id_stops_the_node():
     source = complete(ROWS[:1])
     disk, name = SimDisk(), chain.summary_name(source.sealed.manifest(0))
     copy_summaries(source, disk)
-    (outline,) = map(decode_outline, decode_summary(name, read_whole(disk, name)))
-    save_durably(disk, name, encode_summary([msgpack.encode(structs.replace(outline, ids=outline.ids[1:]))]))
+    (summary,) = map(decode_summary, decode_summary_file(name, read_whole(disk, name)))
+    save_durably(disk, name, encode_summary_file([msgpack.encode(structs.replace(summary, ids=summary.ids[1:]))]))
     archive = opened(disk)
     run(archive.take_summaries(source.summarised_files))
 

@@ -17,7 +17,7 @@ from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent,
 from raftpay.history.missing import MissingSegments
 from raftpay.history.queries import SealedFiles
 from raftpay.history.quick_replies import CompiledReplies
-from raftpay.history.summaries import decode_outline
+from raftpay.history.summaries import decode_summary
 from raftpay.ledger import (
     TIME_MAX,
     Account,
@@ -317,7 +317,7 @@ def test_it_opens_no_file(story):
 
 def test_a_missing_segment_does_not_count_as_empty(story):
     archive = story.node.archive
-    archive.sealed.missing = MissingSegments({0: decode_outline(archive.summaries.outlines[0])})
+    archive.sealed.missing = MissingSegments({0: decode_summary(archive.summaries.encoded[0])})
     archive._forget(0)
 
     assert old_replies(story) == [None] * 4

@@ -51,7 +51,9 @@ def contents(state: LedgerTables) -> dict[str, Any]:
 def plain(column: Any) -> Any:
     if isinstance(column, array):
         return column.tolist()
-    if isinstance(column, list) or (native.IS_COMPILED and isinstance(column, native.Texts | native.InternedTexts)):
+    if isinstance(column, list) or (
+        native.IS_COMPILED and isinstance(column, native.TextColumn | native.InternedTexts)
+    ):
         return [plain(cell) for cell in column]
     if isinstance(column, ReversedAmounts):
         return list(column)

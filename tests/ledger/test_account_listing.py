@@ -134,8 +134,8 @@ def test_compiled_code_and_python_make_the_same_entries(monkeypatch):
     metadata = [encode_metadata({key or "k": value, "z": key}) for key in VALUES for value in VALUES] + [""]
     references = (VALUES * 9)[: len(metadata)]
 
-    compiled = native.sealing.sorted_entries(account_index.entries_of(2**31 - 100, references, metadata))
-    empty = native.sealing.sorted_entries(account_index.entries_of(0, [""], [""]))
+    compiled = native.searching.sorted_entries(account_index.entries_of(2**31 - 100, references, metadata))
+    empty = native.searching.sorted_entries(account_index.entries_of(0, [""], [""]))
     monkeypatch.setattr(native, "IS_COMPILED", False)
 
     assert list(compiled) == sorted(account_index.entries_of(2**31 - 100, references, metadata))

@@ -449,7 +449,7 @@ def test_dates_are_read_as_msgspec_reads_them() -> None:
 
 @pytest.mark.parametrize("length", [0, 3, 300_000])
 def test_selected_texts_are_those_of_a_list(length: int) -> None:
-    texts, column = ["", *(letter * length for letter in "aé家b"), "", "z"], native.Texts()
+    texts, column = ["", *(letter * length for letter in "aé家b"), "", "z"], native.TextColumn()
     column.extend(texts)
 
     for is_kept in map(bytes, product((0, 1), repeat=len(texts))):

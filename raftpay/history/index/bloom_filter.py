@@ -5,7 +5,7 @@ position, so a block can be read and verified alone. A checksum is never 0, so 0
 
 The blocks are ordered by key hash. Those for transfer ids come first, and only those are cached.
 
-native/sealing_index.pxi has compiled versions of `fill` and `sift`, which are used if they were built.
+native/indexes/keys_and_filters.pxi has compiled versions of `fill` and `sift`, which are used if they were built.
 """
 
 from array import array

@@ -1,4 +1,4 @@
-"""Keeps a summary of each segment in memory (about 400 bytes), and stores these summaries in *catalog* files.
+"""Keeps an entry for each segment in memory (about 400 bytes), and stores these entries in *catalog* files.
 
 A catalog covers a group of 256 segments, so that startup need not open a file for each segment. If a catalog is
 missing, startup reads the lookup files of its segments instead.
@@ -17,7 +17,7 @@ from raftpay.history.files import try_open_derived
 from raftpay.history.index.lookup_format import LookupHeader
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent, PagedFile
 from raftpay.history.missing import KnownSegment, MissingSegments
-from raftpay.history.summaries import SegmentOutline
+from raftpay.history.summaries import SegmentSummary
 from raftpay.storage.disk import Disk
 from raftpay.storage.snapshots import StateFile
 
@@ -25,18 +25,18 @@ _START: Final = b"raftpayC\1\0\0\0"
 _LENGTH_BYTES: Final = 4
 
 
-class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
+class CatalogEntry(msgspec.Struct, frozen=True, array_like=True):
     """A segment's manifest, and the names, sizes and digests of its files on this disk."""
 
     manifest: Manifest
     files: list[StateFile]
 
 
-_decode: Final = msgspec.msgpack.Decoder(SegmentSummary).decode
+_decode: Final = msgspec.msgpack.Decoder(CatalogEntry).decode
 
 
-class SegmentSummaries(Sequence[SegmentSummary]):
-    """A sequence of segment summaries, stored as msgpack because that takes a fifth of the memory of objects."""
+class CatalogEntries(Sequence[CatalogEntry]):
+    """A sequence of catalog entries, stored as msgpack because that takes a fifth of the memory of objects."""
 
     def __init__(self) -> None:
         self.encoded: list[bytes] = []
@@ -45,10 +45,10 @@ class SegmentSummaries(Sequence[SegmentSummary]):
         return len(self.encoded)
 
     @overload
-    def __getitem__(self, number: int) -> SegmentSummary: ...
+    def __getitem__(self, number: int) -> CatalogEntry: ...
     @overload
-    def __getitem__(self, number: slice) -> list[SegmentSummary]: ...
-    def __getitem__(self, number: int | slice) -> SegmentSummary | list[SegmentSummary]:
+    def __getitem__(self, number: slice) -> list[CatalogEntry]: ...
+    def __getitem__(self, number: int | slice) -> CatalogEntry | list[CatalogEntry]:
         return [*map(_decode, self.encoded[number])] if isinstance(number, slice) else _decode(self.encoded[number])
 
 
@@ -57,7 +57,7 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
 
     # The file that lists the Parquet files of these segments.
     listed: StateFile
-    summaries: list[bytes]
+    entries: list[bytes]
     columns: list[bytes]
 
     def encode(self) -> PagedContent:
@@ -65,7 +65,7 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
         return PagedContent(_START + len(body).to_bytes(_LENGTH_BYTES, "little") + body)
 
     def manifest(self, place: int) -> Manifest:
-        return _decode(self.summaries[place]).manifest
+        return _decode(self.entries[place]).manifest
 
 
 def read_catalog(disk: Disk, name: str) -> Catalog | None:
@@ -85,13 +85,13 @@ def read_catalog(disk: Disk, name: str) -> Catalog | None:
 
 
 class SealedSegments:
-    """The in-memory summary of all sealed segments, as arrays indexed by segment number.
+    """The in-memory description of all sealed segments, as arrays indexed by segment number.
 
     One thread appends while others read. A segment becomes visible when it is added to `headers`, which happens last.
     """
 
     def __init__(self) -> None:
-        self.headers = SegmentSummaries()
+        self.headers = CatalogEntries()
         # The segments whose rows have not been fetched yet. Readers must not keep this, because it may be replaced.
         self.missing = MissingSegments({})
         self._columns = tuple(array("q") for _ in range(6))
@@ -112,10 +112,10 @@ class SealedSegments:
     def append_known(self, segments: Sequence[KnownSegment]) -> None:
         """Add segments that are known from summaries. They all become visible at the same moment."""
         for segment in segments:
-            self._append_cells(segment.outline)
-        self.headers.encoded += [_encoded(segment.outline.manifest, segment.files) for segment in segments]
+            self._append_cells(segment.summary)
+        self.headers.encoded += [_encoded(segment.summary.manifest, segment.files) for segment in segments]
 
-    def _append_cells(self, header: LookupHeader | SegmentOutline) -> None:
+    def _append_cells(self, header: LookupHeader | SegmentSummary) -> None:
         manifest = header.manifest
         rows, time_end = manifest.rows, max(header.time_max, self.time_ends[-1] if self.time_ends else 0)
         base = rows.first + manifest.failed.first
@@ -135,7 +135,7 @@ class SealedSegments:
     def extend(self, catalog: Catalog) -> None:
         for column, cells in zip(self._columns, catalog.columns, strict=True):
             column.frombytes(cells)
-        self.headers.encoded += catalog.summaries
+        self.headers.encoded += catalog.entries
 
     @property
     def end(self) -> int:
@@ -174,4 +174,4 @@ class SealedSegments:
 
 def _encoded(manifest: Manifest, files: list[StateFile]) -> bytes:
     # Copy the result to free unused memory: msgspec may return it in a larger buffer than it needs.
-    return bytes(memoryview(msgspec.msgpack.encode(SegmentSummary(manifest, files))))
+    return bytes(memoryview(msgspec.msgpack.encode(CatalogEntry(manifest, files))))

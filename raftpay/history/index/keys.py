@@ -14,7 +14,7 @@ row itself. A fingerprint's highest bit is 0 only for ids, so the ids, which are
 The index also keeps the smallest and the largest id (the *bounds*), so that ids that increase over time are known to be
 new without a lookup. Separate bounds are kept for each *family* of ids: UUIDs of version 7, and other ids by length.
 
-native/sealing_index.pxi has compiled versions of some of these functions, which are used if they were built.
+native/indexes/keys_and_filters.pxi has compiled versions of some of these functions, which are used if they were built.
 """
 
 import re
@@ -64,8 +64,8 @@ class PackedKeys(Struct, frozen=True, gc=False):
     @classmethod
     def of(cls, texts: Sequence[str]) -> Self:
         if native.IS_COMPILED:
-            column = texts if isinstance(texts, native.Texts) else joined_texts((texts,))
-            assert isinstance(column, native.Texts)
+            column = texts if isinstance(texts, native.TextColumn) else joined_texts((texts,))
+            assert isinstance(column, native.TextColumn)
             return cls(column.utf8(), column.ends())
         encoded = [text.encode() for text in texts]
         return cls(b"".join(encoded), array("q", accumulate(map(len, encoded))))

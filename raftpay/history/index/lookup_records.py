@@ -8,7 +8,7 @@ the rest of its page.
 - The *directory* lists each row under both its accounts, sorted by account and then by row. Its records are blocks of
   such entries. The section `heads` has the first account of each block, and readers keep it in memory.
 
-native/paging_records.pxi has compiled versions of `copy_texts` and `put_checksums`.
+native/queries/records.pxi has compiled versions of `copy_texts` and `put_checksums`.
 """
 
 from collections.abc import Sequence

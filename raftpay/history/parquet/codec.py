@@ -326,5 +326,5 @@ def _unpack(page: bytes, cells: Ints) -> int:
 
 def _add_texts(texts: list[str], page: bytes, count: int) -> None:
     start = _unpack(page, lengths := np.empty(count, np.int64))
-    assert isinstance(texts, native.Texts)
+    assert isinstance(texts, native.TextColumn)
     texts.extend_utf8(page[start:], array("q", np.cumsum(lengths).tobytes()))

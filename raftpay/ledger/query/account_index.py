@@ -51,7 +51,7 @@ def entries_of(first: int, references: list[str], metadata: list[str]) -> "array
     if native.IS_COMPILED:
         (names, name_ends), (texts, text_ends) = pack_texts(references), pack_texts(metadata)
         ends = unpack_numbers("q", name_ends), unpack_numbers("q", text_ends)
-        return native.sealing.search_entries(first, names, texts, *ends)
+        return native.searching.search_entries(first, names, texts, *ends)
     keys = [(row, text.encode()) for row, text in enumerate(references, first) if text]
     keys += [(row, pair) for row, text in enumerate(metadata, first) for pair in _PAIR.findall(text.encode())]
     return array("Q", [crc32(key) << _ROW_BITS | row for row, key in keys])
@@ -59,7 +59,7 @@ def entries_of(first: int, references: list[str], metadata: list[str]) -> "array
 
 def _sorted(pieces: Iterable["array[int]"]) -> "array[int]":
     entries = array("Q", b"".join(pieces))
-    return native.sealing.sorted_entries(entries) if native.IS_COMPILED else array("Q", sorted(entries))
+    return native.searching.sorted_entries(entries) if native.IS_COMPILED else array("Q", sorted(entries))
 
 
 class _Run:

@@ -213,6 +213,6 @@ def _candidates(block: RowBlock, query: RowQuery) -> Sequence[int]:
 
 def places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]:
     """Return the places of the texts that contain `part` or, with `is_whole`, are equal to it."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.places_with(part.encode(), is_whole)
     return [place for place, text in enumerate(texts) if (part == text if is_whole else part in text)]

@@ -1,7 +1,7 @@
 """The rules for opening an account. The checks run in the order of CreateAccountResult.
 
 batches.py calls this module for each account, after its own checks of linked chains and imports.
-native/applying_openings.pxi opens the accounts that pass all checks in compiled code.
+native/rules/openings.pxi opens the accounts that pass all checks in compiled code.
 """
 
 from collections.abc import Sequence

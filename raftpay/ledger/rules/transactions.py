@@ -2,7 +2,7 @@
 ledger.py calls this module.
 
 The legs are applied like a linked chain, by the rules of transfers.py but with one timestamp. A note row with the
-transaction's id follows them (system_rows.py). native/applying_rules.pxi repeats the common case in compiled code.
+transaction's id follows them (system_rows.py). native/rules/batches.pxi repeats the common case in compiled code.
 
 1. After a refusal, the transaction's id can never be used again, unless that id was invalid or already taken. The ids
    of the legs stay free.

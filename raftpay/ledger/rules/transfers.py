@@ -3,7 +3,7 @@
 There are four kinds of transfer, each with its own sequence of checks: a transfer between two named accounts (ordinary,
 pending or balancing), the settlement of a hold (post or void), the adjustment of a hold, and a reversal. batches.py
 calls `create` for each event after its own checks of chains and imports. This module is the specification:
-native/applying_rules.pxi repeats the common cases in compiled code, and calls this module for all others.
+native/rules/batches.pxi repeats the common cases in compiled code, and calls this module for all others.
 
 A logged command keeps its meaning permanently, so version 1 commands follow the version 1 rules:
 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;

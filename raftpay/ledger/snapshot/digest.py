@@ -43,7 +43,7 @@ _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (
 
 def packed_texts(texts: list[str]) -> bytes:
     """Encode texts for hashing: their lengths, then their characters. Different lists never give the same bytes."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.packed()
     lengths = array("I", map(len, texts))
     return (
@@ -55,7 +55,7 @@ def packed_texts(texts: list[str]) -> bytes:
 
 def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list[str]]:
     """Run-length encode the texts [first, last). Return the length of each run of equal texts, and each run's text."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.runs(first, last)
     runs = [(sum(1 for _ in run), text) for text, run in groupby(texts[first:last])]
     return array("i", [count for count, _ in runs]), [text for _, text in runs]

@@ -1,9 +1,9 @@
 """The kinds of columns in the table of accounts, and their conversion to and from bytes.
 
-With compiled code, a column of texts is a `Texts`, or an `InternedTexts` if it has few distinct values, and the index
-of ids is a `Names`. None of them keeps a Python object for an account. Without compiled code they are lists and a dict.
-The functions here give the same results for both. They copy what they read, so any thread may use them on cells that no
-longer change.
+With compiled code, a column of texts is a `TextColumn`, or an `InternedTexts` if it has few distinct values, and the
+index of ids is a `Names`. None of them keeps a Python object for an account. Without compiled code they are lists and a
+dict. The functions here give the same results for both. They copy what they read, so any thread may use them on cells
+that no longer change.
 """
 
 import sys
@@ -78,7 +78,7 @@ def move_to_own_pages(columns: Iterable["list[str] | array[int]"]) -> None:
 
 def texts_between(column: list[str], first: int, last: int) -> list[str]:
     """Return a copy of the texts [first, last), as a column of the type that `new_texts` returns."""
-    if not (native.IS_COMPILED and isinstance(column, native.Texts | native.InternedTexts)):
+    if not (native.IS_COMPILED and isinstance(column, native.TextColumn | native.InternedTexts)):
         return column[first:last]
     if last - first <= _PIECE_ACCOUNTS:
         return column.part(first, last)
@@ -87,21 +87,21 @@ def texts_between(column: list[str], first: int, last: int) -> list[str]:
 
 def encodable_texts(column: list[str], first: int, last: int) -> list[str]:
     """Return `column[first:last]` as a value for the msgpack encoder. Compiled code returns it already encoded."""
-    if native.IS_COMPILED and isinstance(column, native.Texts):
+    if native.IS_COMPILED and isinstance(column, native.TextColumn):
         return cast(list[str], Raw(column.as_msgpack(first, last)))
     return column[first:last]
 
 
 def count_bytes(column: list[str], first: int, last: int) -> int:
     """Return the size of the texts [first, last) as UTF-8."""
-    if native.IS_COMPILED and isinstance(column, native.Texts):
+    if native.IS_COMPILED and isinstance(column, native.TextColumn):
         return column.count_bytes(first, last)
     return len("".join(column[first:last]).encode("utf-8", "surrogatepass"))
 
 
 def pack_texts(texts: list[str]) -> tuple[bytes, bytes]:
     """Return all texts as UTF-8, and the offset at which each of them ends, as packed 64-bit numbers."""
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         return texts.utf8(), pack_numbers(texts.ends())
     encoded = [text.encode("utf-8", "surrogatepass") for text in texts]
     return b"".join(encoded), pack_numbers(array("q", accumulate(map(len, encoded))))
@@ -112,7 +112,7 @@ def unpack_texts(utf8: bytes, packed_ends: bytes) -> list[str]:
     texts, ends = new_texts(), unpack_numbers("q", packed_ends)
     if (ends[-1] if ends else 0) != len(utf8):
         raise ValueError("the last text does not end where the data ends")
-    if native.IS_COMPILED and isinstance(texts, native.Texts):
+    if native.IS_COMPILED and isinstance(texts, native.TextColumn):
         texts.extend_utf8(utf8, ends)
         return texts
     for start, end in pairwise((0, *ends)):

@@ -26,7 +26,7 @@ CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
 
 
 class RowLists:
-    """Stores the histories of the accounts that have one. native/applying_histories.pxi has a compiled version.
+    """Stores the histories of the accounts that have one. native/tables/histories.pxi has a compiled version.
 
     The two versions may keep different dead rows. `base` is always RowStore.base.
     """

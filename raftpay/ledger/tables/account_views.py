@@ -42,7 +42,7 @@ class SavedValues:
 
 
 class Selection:
-    """Some accounts in ascending order. native/applying_accounts.pxi has a compiled version of this class."""
+    """Some accounts in ascending order. native/tables/accounts.pxi has a compiled version of this class."""
 
     def __init__(self, accounts: AccountNumbers) -> None:
         self._places = accounts if isinstance(accounts, range) else dict(zip(accounts, count()))

@@ -1,7 +1,7 @@
 """`LedgerTables`, which owns all tables of the ledger and is the only Python code that moves balances.
 
 The modules in rules/ make all checks, and then call `enter`, which adds a row and never refuses. `roll_back_to` undoes
-rows in reverse order, so a linked chain needs no separate undo log. native/applying_rows.pxi makes the same changes to
+rows in reverse order, so a linked chain needs no separate undo log. native/tables/rows.pxi makes the same changes to
 the same tables in compiled code.
 """
 

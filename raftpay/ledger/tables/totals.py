@@ -47,7 +47,7 @@ class AccountGroups(NamedTuple):
 
 
 class GroupSums:
-    """Accumulates balances by group and currency. native/applying_sums.pxi has a compiled version of this class."""
+    """Accumulates balances by group and currency. native/tables/sums.pxi has a compiled version of this class."""
 
     def __init__(self, accounts: Accounts, groups: AccountGroups) -> None:
         self._accounts, self._groups = accounts, groups

@@ -38,7 +38,7 @@ cdef class FailedFilter:
             first = blocks[number].first_failed
             for id_ in blocks[number].failed[max(0, self._end - first) :]:
                 if PyUnicode_IS_ASCII(<str?>id_):
-                    self.add(_fingerprint(_span_of(<str>id_)))
+                    self.add(_fingerprint(_slice_of(<str>id_)))
             if first <= self._end:
                 break
         self._end = end
@@ -79,7 +79,7 @@ cdef class TransferRules(Tables):
         self._failed.update(self._transfers, self._failed_ids)
         return self._begin()
 
-    cdef int _record_failure(self, uint64 fingerprint, Text id_, int result, Py_ssize_t place) except -1:
+    cdef int _record_failure(self, uint64 fingerprint, Extent id_, int result, Py_ssize_t place) except -1:
         self._failed.add(fingerprint)
         self._tables.record_failure(self._command.text(id_), result, place)
         return 0
@@ -102,17 +102,17 @@ cdef class TransferRules(Tables):
                     self._prefetch_row(ahead, step, True)
         return 0
 
-    cdef inline bint _find_stored(self, uint64 fingerprint, Text id_, Row *row) except -1:
+    cdef inline bint _find_stored(self, uint64 fingerprint, Extent id_, Row *row) except -1:
         """Read the row with this id into `row`, like RowStore.find. Return False if there is none."""
         # Each transfer comes here, and one with much metadata takes long enough to delay heartbeats.
         self._lookup_count += 1
         if not self._lookup_count % LOOKUPS_PER_PROGRESS:
             self._tables.report_progress()
-        if self._find(fingerprint, self._command.span(id_), row):
+        if self._find(fingerprint, self._command.slice(id_), row):
             return True
         return bool(self._prefetched) and self._find_prefetched(id_, row)
 
-    cdef bint _find_prefetched(self, Text id_, Row *row) except -1:
+    cdef bint _find_prefetched(self, Extent id_, Row *row) except -1:
         """Read a row that was loaded from disk for this command. Its texts are valid until `_release_texts`."""
         found = self._prefetched.get(self._command.text(id_))
         if found is None:
@@ -126,14 +126,14 @@ cdef class TransferRules(Tables):
         row.caller, row.transaction_id = self._utf8(found.caller), self._utf8(found.transaction_id)
         return True
 
-    cdef inline Span _utf8(self, str text) except *:
+    cdef inline Slice _utf8(self, str text) except *:
         if PyUnicode_IS_ASCII(text):
-            return _span_of(text)
+            return _slice_of(text)
         # The legs of a transaction share their metadata, and comparing it is much faster than encoding it.
         if text != self._last_text:
             self._last_text, self._last_encoded = text, text.encode("utf-8", "surrogatepass")
         self._encoded.append(self._last_encoded)
-        return _bytes_span(self._last_encoded)
+        return _bytes_slice(self._last_encoded)
 
     cdef inline int _release_texts(self) except -1:
         if self._encoded:
@@ -153,7 +153,7 @@ cdef class TransferRules(Tables):
             return event.is_usual and self._version > 1
         return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
 
-    cdef inline int _create(self, Event *event, int64 time, Span transaction_id) except -1:
+    cdef inline int _create(self, Event *event, int64 time, Slice transaction_id) except -1:
         """Apply a transfer or leg and return CREATED, or return the refusal, or ASK if Python must decide."""
         cdef Row row, target
         cdef int result
@@ -167,16 +167,16 @@ cdef class TransferRules(Tables):
         if (event.flags & CARD_FLAGS or event.value_date) and not self._may_use_cards(event.value_date, time):
             return ASK
         row.value_date, row.hold_total, row.expires_at = event.value_date, 0, 0
-        row.id, row.reference = self._command.span(event.id), self._command.span(event.reference)
+        row.id, row.reference = self._command.slice(event.id), self._command.slice(event.reference)
         row.debit, row.credit, row.amount, row.timestamp = event.debit, event.credit, event.amount, time
         row.code, row.flags, row.timeout_s = event.code, event.flags, event.timeout_s
         row.caller, row.transaction_id = self._rights.name, transaction_id
-        row.metadata = self._command.span(event.metadata)
+        row.metadata = self._command.slice(event.metadata)
         if not event.target_id.size:
             result = self._check_transfer(event, &row)
         elif self._prefetched_newest and self._command.text(event.target_id) in self._prefetched_newest:
             return ASK
-        elif self._find_target(event.target_fingerprint, self._command.span(event.target_id), &target):
+        elif self._find_target(event.target_fingerprint, self._command.slice(event.target_id), &target):
             result = self._check_targeted(event, &row, &target)
         elif self._prefetched and self._find_prefetched(event.target_id, &target):
             # A hold that is only on disk has ended, and only Python knows how.
@@ -191,7 +191,7 @@ cdef class TransferRules(Tables):
             return self._masked[result]
         return result
 
-    cdef inline bint _has_failed(self, uint64 fingerprint, Text id_) except -1:
+    cdef inline bint _has_failed(self, uint64 fingerprint, Extent id_) except -1:
         return self._failed.may_have(fingerprint) and self._command.text(id_) in self._failed_ids
 
     cdef bint _may_use_cards(self, int day, int64 time) except -1:
@@ -208,11 +208,11 @@ cdef class TransferRules(Tables):
 
     cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
         """Return whether the transfer's currency is empty or equals that of the account."""
-        return not event.currency.size or _is_same(self._currencies.span(account), self._command.span(event.currency))
+        return not event.currency.size or _is_same(self._currencies.slice(account), self._command.slice(event.currency))
 
     cdef bint _repeats(self, Event *event, Row *found) except -1:
         """Return True if the transfer is certainly a retry of the stored row `found`."""
-        cdef Span reference = self._command.span(event.reference), target_id = self._command.span(event.target_id)
+        cdef Slice reference = self._command.slice(event.reference), target_id = self._command.slice(event.target_id)
         cdef Row target
         if not self._rights.sees(found):
             return False
@@ -232,7 +232,7 @@ cdef class TransferRules(Tables):
             return False
         if not self._has_currency(event, found.debit):
             return False
-        if event.metadata.size and not _is_same(self._command.span(event.metadata), found.metadata):
+        if event.metadata.size and not _is_same(self._command.slice(event.metadata), found.metadata):
             return False
         if _is_same(reference, found.reference) and event.code == found.code:
             return True

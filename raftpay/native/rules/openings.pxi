@@ -11,25 +11,25 @@ cdef enum:
 
 cdef struct Opening:
     # A parsed Account of ledger/types.py. `metadata` is a msgpack map, or empty.
-    Text id, currency, reference, metadata
+    Extent id, currency, reference, metadata
     int64 code, flags, overdraft_limit, timestamp
 
 
-cdef inline void _read_opening(Log *log, Opening *event) noexcept:
+cdef inline void _read_opening(Parser *parser, Opening *event) noexcept:
     """Parse one account. Its fields are in the order of ledger/types.py, and the last ones may be missing."""
-    cdef uint32_t fields = _read_array(log)
-    _expect(log, 2 <= fields <= 8)
-    event.id = _read_text(log)
-    event.currency = _read_text(log)
-    event.code = _read_number(log) if fields > 2 else 0
-    event.flags = _read_number(log) if fields > 3 else 0
-    event.reference = _read_text(log) if fields > 4 else Text(0, 0)
-    event.overdraft_limit = _read_number(log) if fields > 5 else 0
-    event.timestamp = _read_number(log) if fields > 6 else 0
-    event.metadata = _read_metadata(log) if fields > 7 else Text(0, 0)
+    cdef uint32_t fields = _read_array(parser)
+    _expect(parser, 2 <= fields <= 8)
+    event.id = _read_text(parser)
+    event.currency = _read_text(parser)
+    event.code = _read_number(parser) if fields > 2 else 0
+    event.flags = _read_number(parser) if fields > 3 else 0
+    event.reference = _read_text(parser) if fields > 4 else Extent(0, 0)
+    event.overdraft_limit = _read_number(parser) if fields > 5 else 0
+    event.timestamp = _read_number(parser) if fields > 6 else 0
+    event.metadata = _read_metadata(parser) if fields > 7 else Extent(0, 0)
 
 
-cdef inline bint _is_currency(Span text) noexcept:
+cdef inline bint _is_currency(Slice text) noexcept:
     cdef Py_ssize_t place
     cdef char letter
     for place in range(text.size):
@@ -39,19 +39,19 @@ cdef inline bint _is_currency(Span text) noexcept:
     return 0 < text.size <= CURRENCY_LENGTH_MAX
 
 
-cdef inline bint _is_valid_opening(Log *log, Opening *event) except -1:
+cdef inline bint _is_valid_opening(Parser *parser, Opening *event) except -1:
     """Return whether the account passes all checks that need neither the ledger nor the time."""
     return (
-        not log.is_unsupported
+        not parser.is_unsupported
         and not event.flags & ~<int64>ACCOUNT_FLAGS
         and event.flags & LIMITS != LIMITS
         and event.id.size != 0
-        and _is_id_or_empty(log, event.id)
-        and _is_currency(_span(log.payload, event.currency))
+        and _is_id_or_empty(parser, event.id)
+        and _is_currency(_slice(parser.payload, event.currency))
         and 0 <= event.code <= 0xFFFF
-        and _is_text(_span(log.payload, event.reference), REFERENCE_LENGTH_MAX)
+        and _is_text(_slice(parser.payload, event.reference), REFERENCE_LENGTH_MAX)
         and (event.overdraft_limit == 0 or (event.overdraft_limit > 0 and event.flags & LIMITS_DEBITS != 0))
-        and (not event.metadata.size or _is_metadata(log.payload, event.metadata))
+        and (not event.metadata.size or _is_metadata(parser.payload, event.metadata))
     )
 
 
@@ -60,35 +60,35 @@ def scan_accounts(events):
     cdef Py_buffer view
     PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
     try:
-        return _scan_openings(Log(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
+        return _scan_openings(Parser(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
     finally:
         PyBuffer_Release(&view)
 
 
-cdef tuple _scan_openings(Log log):
+cdef tuple _scan_openings(Parser parser):
     cdef Opening event
-    cdef uint32_t start, count = _read_array(&log)
+    cdef uint32_t start, count = _read_array(&parser)
     cdef int64 flags = 0
     for _ in range(count):
-        start = log.at
-        _read_opening(&log, &event)
-        if not _is_valid_opening(&log, &event) or event.timestamp < 0 or log.at - start > METADATA_BYTES_MAX:
+        start = parser.at
+        _read_opening(&parser, &event)
+        if not _is_valid_opening(&parser, &event) or event.timestamp < 0 or parser.at - start > METADATA_BYTES_MAX:
             return 0, 0
         flags |= event.flags | (HAS_METADATA if event.metadata.size else 0)
-    return count if log.at == log.end else 0, flags
+    return count if parser.at == parser.end else 0, flags
 
 
 @cython.final
 cdef class AccountBatch:
     """Adds the accounts of one request to the table `accounts`, like Accounts.add.
 
-    `events` is a msgpack array of the request's accounts, and `time` is that of the first one. `_log` stands before
+    `events` is a msgpack array of the request's accounts, and `time` is that of the first one. `_parser` stands before
     the event with the index `_next`. `_currency` is the number of the last currency, or -1.
     """
 
     cdef object _accounts
     cdef bytes _events
-    cdef Log _log
+    cdef Parser _parser
     cdef Py_ssize_t _count, _next
     cdef int64 _time, _first_row
     cdef bint _is_import
@@ -96,21 +96,21 @@ cdef class AccountBatch:
     cdef uint32_t _stamp
     cdef Names _names
     cdef InternedTexts _currencies, _callers
-    cdef Texts _references, _metadata
+    cdef TextColumn _references, _metadata
     cdef array _codes, _flags, _guards, _limits, _created_at, _first_rows, _stamps
     cdef tuple _balances
 
     def __init__(self, accounts, bytes events not None, int64 time, caller, int64 first_row, bint is_import):
         self._accounts, self._events = accounts, events
         self._time, self._first_row, self._is_import = time, first_row, is_import
-        self._log = Log(events, 0, <uint32_t>len(events), len(events) > PAYLOAD_BYTES_MAX)
-        self._count = _read_array(&self._log)
+        self._parser = Parser(events, 0, <uint32_t>len(events), len(events) > PAYLOAD_BYTES_MAX)
+        self._count = _read_array(&self._parser)
         self._names, self._currencies, self._callers = accounts.rows, accounts.currencies, accounts.callers
         self._codes, self._flags, self._guards = accounts.codes, accounts.flags, accounts.guards
         self._limits, self._created_at, self._first_rows = accounts.limits, accounts.created_at, accounts.first_rows
         self._stamps, self._stamp, self._balances = accounts.stamps, accounts.view_number, accounts.balance_columns()
         self._caller, self._currency = self._callers.intern(caller), -1
-        self._references, self._metadata = Texts(), Texts()
+        self._references, self._metadata = TextColumn(), TextColumn()
 
     def open(self, Py_ssize_t first):
         """Add the accounts from the index `first` on, up to the first that Python must decide, and return its index.
@@ -120,18 +120,18 @@ cdef class AccountBatch:
         cdef Opening event
         cdef Py_ssize_t place = first, before = Py_SIZE(self._codes)
         assert self._next <= first
-        while self._next < self._count and not self._log.is_unsupported:
-            _read_opening(&self._log, &event)
+        while self._next < self._count and not self._parser.is_unsupported:
+            _read_opening(&self._parser, &event)
             self._next += 1
             if self._next > first:
-                if not (_is_valid_opening(&self._log, &event) and self._try_add(&event, self._time + place)):
+                if not (_is_valid_opening(&self._parser, &event) and self._try_add(&event, self._time + place)):
                     break
                 place += 1
         if place > first:
             for column in self._balances:
                 memset(_grow(<array?>column, place - first), 0, (place - first) * sizeof(int64))
             self._accounts.details.extend(self._references, self._metadata)
-            self._references, self._metadata = Texts(), Texts()
+            self._references, self._metadata = TextColumn(), TextColumn()
             self._accounts.note_grown(before)
         return place
 
@@ -145,28 +145,28 @@ cdef class AccountBatch:
 
     cdef bint _try_add(self, Opening *event, int64 time) except -1:
         """Add a valid account, except for its balances. Return False, with nothing changed, if Python must decide."""
-        cdef const uint8_t *payload = self._log.payload
-        cdef Span id_ = _span(payload, event.id), currency = _span(payload, event.currency)
+        cdef const uint8_t *payload = self._parser.payload
+        cdef Slice id_ = _slice(payload, event.id), currency = _slice(payload, event.currency)
         cdef uint64 fingerprint = _fingerprint(id_)
         cdef Py_ssize_t size = 0
-        cdef Texts metadata = self._metadata
+        cdef TextColumn metadata = self._metadata
         cdef char *end
         prefetch(self._names.slot(fingerprint))
         if event.metadata.size:
             # The text is written straight to its place in the column, while the slot of the id is being loaded.
             metadata.reserve(3 * <Py_ssize_t>event.metadata.size)
             end = PyByteArray_AS_STRING(metadata._data) + metadata._size
-            size = _put_metadata(end, payload, Text(0, 0), event.metadata)
+            size = _put_metadata(end, payload, Extent(0, 0), event.metadata)
             if not size:
                 return False
         if not self._is_in_time(event, time) or self._names.row_of(fingerprint, id_) != UNKNOWN:
             return False
         metadata._size += size
         _append[int64](metadata._ends, metadata._size)
-        self._references.add(_span(payload, event.reference))
+        self._references.add(_slice(payload, event.reference))
         self._names._texts.add(id_)
         self._names.put(fingerprint, <int32_t>Py_SIZE(self._codes))
-        if self._currency < 0 or not _is_same(self._currencies._encoded.span(self._currency), currency):
+        if self._currency < 0 or not _is_same(self._currencies._encoded.slice(self._currency), currency):
             self._currency = self._currencies.intern(currency.at[: currency.size].decode())
         _append[int32_t](self._currencies._numbers, self._currency)
         _append[int32_t](self._callers._numbers, self._caller)

@@ -147,7 +147,7 @@ cdef class RowReader:
     @cython.final
     cdef bint _load_last(self, File file, int64 account, int64 last, int64 time) except -1:
         """Load the account's newest row in the file that is below `last` and not after `time`. Return if it has one."""
-        cdef Span entries = self._cache.entries(file, account, 0, last)
+        cdef Range entries = self._cache.entries(file, account, 0, last)
         # Try the account's last row first, because it is the answer in all segments but one.
         cdef int64 entry = entries.end - 1, found = -1
         while entries.first < entries.end:
@@ -236,13 +236,13 @@ cdef class RowReader:
 
     @cython.final
     cdef int _add_text(self, File file, int column, int64 place) except -1:
-        cdef Span span
+        cdef Range span
         if file.is_row_major:
             if file.column[column].size.mask or file.column[column].size.least:
                 self._add_text_of_record(file, column, self._cache.row(file, place))
         else:
             is_uuid = column == ID and file.has_uuids
-            span = Span(UUID_BYTES * place, UUID_BYTES * (place + 1)) if is_uuid else self._cache.text(file, column, place)
+            span = Range(UUID_BYTES * place, UUID_BYTES * (place + 1)) if is_uuid else self._cache.text(file, column, place)
             self._add_stored(file, file.column[column].texts, span.first, span.end - span.first)
         if column == ID and file.has_uuids and self._text.size:
             file.check(self._text.size == UUID_BYTES)

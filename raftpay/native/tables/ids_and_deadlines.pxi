@@ -7,10 +7,10 @@ cdef struct Slot:
     int64 number  # This is the row number plus 1, so that 0 marks a free slot.
 
 
-cdef inline Span _hold_id(Span row_id) noexcept:
+cdef inline Slice _hold_id(Slice row_id) noexcept:
     """Return the id of a hold given the id of any of its rows, like `hold_id` in ledger/system_rows.py."""
     cdef const char *space = <const char *>memchr(row_id.at, c' ', row_id.size) if row_id.size else NULL
-    return row_id if space == NULL else Span(row_id.at, space - row_id.at)
+    return row_id if space == NULL else Slice(row_id.at, space - row_id.at)
 
 
 cdef struct RowShard:
@@ -182,7 +182,7 @@ cdef class IdRows(RowTable):
             found += [shard.slots[place].number - 1 for place in range(shard.mask + 1) if shard.slots[place].number]
         return found
 
-    def remember(self, Texts ids not None, int64 first):
+    def remember(self, TextColumn ids not None, int64 first):
         """Add the ids of consecutive rows, starting with row number `first`. Return how many rows have an id."""
         cdef Py_ssize_t place, count = 0
         cdef uint64 fingerprint
@@ -191,13 +191,13 @@ cdef class IdRows(RowTable):
                 continue
             count += 1
             fingerprint = hash_of(ids.at(place), ids.end(place) - ids.start(place))
-            if self.has(fingerprint) or not _is_ascii(ids.span(place)):
+            if self.has(fingerprint) or not _is_ascii(ids.slice(place)):
                 self[ids.text(place)] = first + place
             else:
                 self.put(fingerprint, first + place)
         return count
 
-    def forget(self, Texts ids not None, const int64[::1] rows not None):
+    def forget(self, TextColumn ids not None, const int64[::1] rows not None):
         """Remove the ids, whose row numbers are in `rows`. Empty ids are skipped."""
         cdef uint64 fingerprints[AHEAD]
         cdef Py_ssize_t count = len(ids), place
@@ -209,15 +209,15 @@ cdef class IdRows(RowTable):
                 fingerprints[place % AHEAD] = hash_of(ids.at(place), ids.end(place) - ids.start(place))
                 prefetch(self.slot(fingerprints[place % AHEAD]))
 
-    def forget_successors(self, Texts ids not None, const int64[::1] rows not None):
+    def forget_successors(self, TextColumn ids not None, const int64[::1] rows not None):
         """Remove each hold whose newest row is one of these, given the rows' ids and numbers."""
         cdef Py_ssize_t place
         cdef uint64 fingerprint, slot
-        cdef Span hold
+        cdef Slice hold
         assert len(ids) == len(rows)
         for place in range(len(ids)):
-            hold = _hold_id(ids.span(place))
-            if hold.size < ids.span(place).size:
+            hold = _hold_id(ids.slice(place))
+            if hold.size < ids.slice(place).size:
                 slot = fingerprint = hash_of(hold.at, hold.size)
                 while self.slot(slot).number and self.slot(slot).number != rows[place] + 1:
                     slot += ROW_SHARDS

@@ -5,7 +5,7 @@ cdef struct Row:
     int64 row, amount, timestamp, link, target_amount, timeout_s, hold_total, expires_at
     int32_t debit, credit
     uint16_t code, flags, value_date
-    Span id, reference, target_id, caller, metadata, transaction_id
+    Slice id, reference, target_id, caller, metadata, transaction_id
 
 
 cdef inline bint _is_successor(int flags) noexcept:
@@ -20,21 +20,21 @@ cdef inline int64 _captured_before(Row *hold) noexcept:
     return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0
 
 
-cdef Span _next_id(char *to, Span row_id) noexcept:
+cdef Slice _next_id(char *to, Slice row_id) noexcept:
     """Write the id of a hold's next row, like `next_successor_id`. `to` needs two bytes more than `row_id`."""
     cdef Py_ssize_t size = row_id.size, place = size - 1
     memcpy(to, row_id.at, size)
     if _hold_id(row_id).size == size:
         to[size], to[size + 1] = c' ', c'1'
-        return Span(to, size + 2)
+        return Slice(to, size + 2)
     while to[place] == c'9':
         to[place] = c'0'
         place -= 1
     if to[place] == c' ':
         to[size], to[place + 1] = c'0', c'1'
-        return Span(to, size + 1)
+        return Slice(to, size + 1)
     to[place] += 1
-    return Span(to, size)
+    return Slice(to, size)
 
 
 cdef inline int64 _pending_change(int flags, int64 amount, int64 reserved) noexcept:
@@ -47,7 +47,7 @@ cdef inline int64 _posted_change(int flags, int64 amount) noexcept:
 
 
 @cython.final
-cdef class View:
+cdef class TypedRows:
     """Gives compiled code typed access to the columns of a block, or of a part of the retained holds.
 
     `last` is the newest column, which this module may not know. For a block, `first` is its first row number and `rows`
@@ -56,7 +56,7 @@ cdef class View:
     """
 
     cdef object cells, last
-    cdef Texts ids, references, target_ids, callers, metadata, transaction_ids
+    cdef TextColumn ids, references, target_ids, callers, metadata, transaction_ids
     cdef array debits, credits, amounts, timestamps, codes, flags, links, target_amounts, timeouts, rows
     cdef array value_dates, hold_totals, deadlines
     cdef tuple numbers
@@ -113,15 +113,15 @@ cdef class View:
         """Read only the number, id, caller, accounts, flags and link of the row at `place`."""
         assert 0 <= place < self.count()
         row.row = self.first + place if self.rows is None else self.rows.data.as_longlongs[place]
-        row.id, row.caller = self.ids.span(place), self.callers.span(place)
+        row.id, row.caller = self.ids.slice(place), self.callers.slice(place)
         row.debit, row.credit = self.debits.data.as_ints[place], self.credits.data.as_ints[place]
         row.flags, row.link = self.flags.data.as_ushorts[place], self.links.data.as_longlongs[place]
         return 0
 
     cdef inline int read(self, Py_ssize_t place, Row *row) except -1:
         self.read_outline(place, row)
-        row.reference, row.target_id = self.references.span(place), self.target_ids.span(place)
-        row.metadata, row.transaction_id = self.metadata.span(place), self.transaction_ids.span(place)
+        row.reference, row.target_id = self.references.slice(place), self.target_ids.slice(place)
+        row.metadata, row.transaction_id = self.metadata.slice(place), self.transaction_ids.slice(place)
         row.amount, row.timestamp = self.amounts.data.as_longlongs[place], self.timestamps.data.as_longlongs[place]
         row.code, row.timeout_s = self.codes.data.as_ushorts[place], self.timeouts.data.as_longlongs[place]
         row.target_amount = self.target_amounts.data.as_longlongs[place]
@@ -138,7 +138,7 @@ cdef class View:
         self.references.reserve(command._reference_bytes)
         self.target_ids.reserve(command._target_bytes)
         for texts in (self.ids, self.references, self.target_ids, self.callers, self.metadata, self.transaction_ids):
-            _reserve((<Texts>texts)._ends, count)
+            _reserve((<TextColumn>texts)._ends, count)
         return 0
 
     cdef inline int append(self, Row *row) except -1:
@@ -201,7 +201,7 @@ cdef inline void _prefetch_for_replay(Balances *of, RowLists histories, int32_t 
 def replay(tables, block):
     """Apply a block's rows to balances and histories. Raises IndexError or OverflowError if the block is corrupt."""
     cdef Balances of = _balances_of(tables.accounts)
-    cdef View view = View(block, block.first, None)
+    cdef TypedRows typed = TypedRows(block, block.first, None)
     cdef int64 base = tables.transfers.base, pending, posted
     cdef Py_ssize_t place
     cdef Row row
@@ -210,11 +210,11 @@ def replay(tables, block):
     cdef Py_ssize_t count = len(tables.accounts)
     assert all([len(column) == count for column in (*tables.accounts.mutable_columns(), tables.accounts.stamps)])
     histories.cover()
-    for place in range(view.count()):
-        if place + AHEAD < view.count():
-            _prefetch_for_replay(&of, histories, view.debits.data.as_ints[place + AHEAD])
-            _prefetch_for_replay(&of, histories, view.credits.data.as_ints[place + AHEAD])
-        view.read(place, &row)
+    for place in range(typed.count()):
+        if place + AHEAD < typed.count():
+            _prefetch_for_replay(&of, histories, typed.debits.data.as_ints[place + AHEAD])
+            _prefetch_for_replay(&of, histories, typed.credits.data.as_ints[place + AHEAD])
+        typed.read(place, &row)
         if not (0 <= row.debit < count and 0 <= row.credit < count):
             raise IndexError(f"row {row.row} names an unknown account")
         if row.flags == NOTE:
@@ -240,7 +240,7 @@ cdef class Tables:
 
     Between `_begin` and `_end`, this class caches the counters below, and Python must not use the tables. `_volume`,
     `_opened` and `_noted` are still to be added to LedgerTables.volume, PendingTable.open_count and RowStore.notes.
-    `_first_row` is the first row of the oldest block. `_views` is keyed by a block's index, or by -1 minus the index of
+    `_first_row` is the first row of the oldest block. `_typed` is keyed by a block's index, or by -1 minus the index of
     a part of the retained holds. `_recent` is the block among them that was used last.
     """
 
@@ -248,10 +248,10 @@ cdef class Tables:
     cdef RowLists _histories
     cdef Saver _saver
     cdef list _firsts, _first_slots, _part_rows, _part_slots
-    cdef dict _views
+    cdef dict _typed
     cdef IdRows _rows, _newest
     cdef Deadlines _deadlines
-    cdef View _open, _recent
+    cdef TypedRows _open, _recent
     cdef array _pending_rows
     cdef Balances _of
     cdef int64 _base, _first_row, _last_timestamp, _opened, _noted
@@ -264,12 +264,12 @@ cdef class Tables:
         self._firsts, self._first_slots = transfers.firsts, transfers.first_slots
         self._part_rows, self._part_slots = transfers.retained.first_rows, transfers.retained.first_slots
         self._accounts, self._histories = tables.accounts, tables.histories.rows
-        self._deadlines, self._newest, self._views = tables.pendings.deadlines, transfers.newest, {}
+        self._deadlines, self._newest, self._typed = tables.pendings.deadlines, transfers.newest, {}
 
     cdef int _begin(self) except -1:
         block = self._transfers.open
         if self._open is None or self._open.cells is not block:
-            self._open, self._pending_rows = View(block, block.first, None), block.pending_rows
+            self._open, self._pending_rows = TypedRows(block, block.first, None), block.pending_rows
         if self._saver is None or self._saver.view_number != <uint32_t>self._accounts.view_number:
             self._saver = Saver(self._accounts)
         self._of = _balances_of(self._accounts)
@@ -279,7 +279,7 @@ cdef class Tables:
         return 0
 
     cdef int _end(self) except -1:
-        cdef View view
+        cdef TypedRows typed
         if len(self._open.last) != self._open.count():
             self._open.cells.pad()
         self._transfers.last_timestamp = self._last_timestamp
@@ -289,45 +289,45 @@ cdef class Tables:
         if self._noted:
             self._transfers.notes += self._noted
         self._volume = self._opened = self._noted = 0
-        if self._views:
-            for view in self._views.values():
-                if view.ended:
-                    self._retained.note_ended(view.links[0], view.ended)
-            self._views.clear()
+        if self._typed:
+            for typed in self._typed.values():
+                if typed.ended:
+                    self._retained.note_ended(typed.links[0], typed.ended)
+            self._typed.clear()
             self._recent = None
         return 0
 
     # Finding rows.
 
-    cdef View _view(self, Py_ssize_t number):
-        cdef View view = self._views.get(number)
-        if view is None and number >= 0:
+    cdef TypedRows _typed_part(self, Py_ssize_t number):
+        cdef TypedRows typed = self._typed.get(number)
+        if typed is None and number >= 0:
             block = self._transfers.blocks[number]
-            view = self._views[number] = View(block, block.first, None)
-        elif view is None:
+            typed = self._typed[number] = TypedRows(block, block.first, None)
+        elif typed is None:
             part = self._retained.part(-1 - number)
-            view = self._views[number] = View(part.cells, 0, part.rows)
-        return view
+            typed = self._typed[number] = TypedRows(part.cells, 0, part.rows)
+        return typed
 
-    cdef inline View _view_of(self, int64 row):
+    cdef inline TypedRows _typed_of_row(self, int64 row):
         if row >= self._open.first:
             return self._open
         if row >= self._first_row:
             if self._recent is None or not 0 <= row - self._recent.first < self._recent.count():
-                self._recent = self._view(_last_not_above(self._firsts, row))
+                self._recent = self._typed_part(_last_not_above(self._firsts, row))
             return self._recent
-        return self._view(-1 - _last_not_above(self._part_rows, row))
+        return self._typed_part(-1 - _last_not_above(self._part_rows, row))
 
     cdef int _read(self, int64 number, Row *row) except -1:
         """Read the row with this number, which must be in memory, into `row`."""
-        cdef View view = self._view_of(number)
-        return view.read(view.place_of(number), row)
+        cdef TypedRows typed = self._typed_of_row(number)
+        return typed.read(typed.place_of(number), row)
 
     cdef int _read_outline(self, int64 number, Row *row) except -1:
-        cdef View view = self._view_of(number)
-        return view.read_outline(view.place_of(number), row)
+        cdef TypedRows typed = self._typed_of_row(number)
+        return typed.read_outline(typed.place_of(number), row)
 
-    cdef inline bint _find(self, uint64 fingerprint, Span id_, Row *row, bint is_outline=False) except -1:
+    cdef inline bint _find(self, uint64 fingerprint, Slice id_, Row *row, bint is_outline=False) except -1:
         """Read the row with this id, or only its outline, into `row`. Return False if no row in memory has the id."""
         cdef uint64 place = fingerprint
         while self._rows.slot(place).number:
@@ -341,7 +341,7 @@ cdef class Tables:
             place += ROW_SHARDS
         return False
 
-    cdef inline bint _find_target(self, uint64 fingerprint, Span id_, Row *row, bint is_outline=False) except -1:
+    cdef inline bint _find_target(self, uint64 fingerprint, Slice id_, Row *row, bint is_outline=False) except -1:
         """Read the row that a target id refers to, like RowStore.target. Return False if it is not in memory."""
         cdef uint64 place = fingerprint
         while self._newest.slot(place).number:
@@ -359,30 +359,30 @@ cdef class Tables:
             row = self._rows.likely_row(event.target_fingerprint)
         if row < 0:
             return 0
-        cdef View view = self._view_of(row)
-        cdef Py_ssize_t place = view.place_of(row)
+        cdef TypedRows typed = self._typed_of_row(row)
+        cdef Py_ssize_t place = typed.place_of(row)
         if step == 0 and is_outline:
-            view.prefetch_outline(place)
+            typed.prefetch_outline(place)
         elif step == 0:
-            view.prefetch(place)
+            typed.prefetch(place)
         else:
-            prefetch(view.ids.at(place))
-            prefetch(view.ids.at(place + 1))
-            prefetch(view.callers.at(place))
+            prefetch(typed.ids.at(place))
+            prefetch(typed.ids.at(place + 1))
+            prefetch(typed.callers.at(place))
             if not is_outline:
-                prefetch(view.references.at(place))
-                prefetch(view.references.at(place + 1))
-                prefetch(view.metadata.at(place))
-            event.likely_debit, event.likely_credit = view.debits.data.as_ints[place], view.credits.data.as_ints[place]
+                prefetch(typed.references.at(place))
+                prefetch(typed.references.at(place + 1))
+                prefetch(typed.metadata.at(place))
+            event.likely_debit, event.likely_credit = typed.debits.data.as_ints[place], typed.credits.data.as_ints[place]
         return 0
 
     cdef int _read_pending(self, int64 slot, Row *row) except -1:
         """Read the row of the open hold with this slot number, like RowStore.open_pending."""
         cdef Py_ssize_t number = _last_not_above(self._first_slots, slot)
-        cdef View view = self._view(number if number >= 0 else -1 - _last_not_above(self._part_slots, slot))
+        cdef TypedRows typed = self._typed_part(number if number >= 0 else -1 - _last_not_above(self._part_slots, slot))
         if number < 0:
-            return view.read(_place_of(view.links, slot), row)
-        return view.read(view.cells.pending_rows[slot - <int64>self._first_slots[number]] - view.first, row)
+            return typed.read(_place_of(typed.links, slot), row)
+        return typed.read(typed.cells.pending_rows[slot - <int64>self._first_slots[number]] - typed.first, row)
 
     # Adding rows and rolling them back.
 
@@ -394,7 +394,7 @@ cdef class Tables:
         self._saver.save(&self._of, row.debit)
         self._saver.save(&self._of, row.credit)
         row.row = self._open.first + self._open.count()
-        row.link, row.target_amount, row.target_id = NO_LINK, 0, Span(NULL, 0)
+        row.link, row.target_amount, row.target_id = NO_LINK, 0, Slice(NULL, 0)
         if row.flags & PENDING:
             row.link = self._deadlines.next_slot()
             _append[uint8_t](self._deadlines._statuses, PENDING_OPEN)
@@ -442,12 +442,12 @@ cdef class Tables:
         row.flags, row.value_date = SUCCESSOR | row.flags & MAKER_ONLY | ending.flags & LINKED, 0
         return self._enter(&row, NULL, _fingerprint(row.id))
 
-    cdef int _note_transaction(self, TransferCommand command, Transaction *txn, Span caller, int64 first) except -1:
+    cdef int _note_transaction(self, TransferCommand command, Transaction *txn, Slice caller, int64 first) except -1:
         """Add the note row of a transaction, whose first leg is at offset `first` of the open block."""
         cdef Row row
-        row.id, row.metadata, row.caller = command.span(txn.id), command.span(txn.metadata), caller
-        row.reference = command.span(txn.reference)
-        row.target_id = row.transaction_id = Span(NULL, 0)
+        row.id, row.metadata, row.caller = command.slice(txn.id), command.slice(txn.metadata), caller
+        row.reference = command.slice(txn.reference)
+        row.target_id = row.transaction_id = Slice(NULL, 0)
         row.debit = row.credit = self._open.debits.data.as_ints[first]
         row.amount = row.target_amount = row.timeout_s = row.value_date = row.hold_total = row.expires_at = 0
         row.timestamp, row.code, row.flags, row.link = self._last_timestamp, TRANSACTION, NOTE, self._open.first + first
@@ -464,7 +464,7 @@ cdef class Tables:
             self._newest.remove(event.target_fingerprint, ending.row + 1)
             if ending.target_id.size > event.target_id.size:
                 self._newest.put(event.target_fingerprint, ending.link)
-            self._roll_back_row(_fingerprint(self._open.ids.span(last)))
+            self._roll_back_row(_fingerprint(self._open.ids.slice(last)))
         return self._roll_back_row(event.fingerprint)
 
     cdef int _roll_back_row(self, uint64 fingerprint) except -1:
@@ -517,10 +517,10 @@ cdef class Tables:
         assert (cell[0] == PENDING_OPEN) != (status == PENDING_OPEN)
         cell[0] = status
         self._opened -= ended
-        cdef View view
+        cdef TypedRows typed
         if pending.row < self._first_row:
-            view = self._view_of(pending.row)
-            view.ended += ended
+            typed = self._typed_of_row(pending.row)
+            typed.ended += ended
         return 0
 
     cdef inline void _set_closed(self, Row *pending, bint is_closed) noexcept:

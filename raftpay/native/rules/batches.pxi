@@ -1,7 +1,7 @@
 # Applies transfers, linked chains and transactions by the rules of ledger/rules/. Part of applying.pyx.
 
 @cython.final
-cdef class Engine(TransferRules):
+cdef class CommandApplier(TransferRules):
     """Applies TransferCommands to the ledger's tables and expires holds, calling Python for the rare cases.
 
     `ask` is the Python fallback for a chain of transfers, and `ask_transaction` for a transaction. `spends_id` is
@@ -30,7 +30,7 @@ cdef class Engine(TransferRules):
 
         The first are the non-empty ids of the command's transfers and transactions, and of targets not in memory.
         """
-        cdef Texts ids = Texts()
+        cdef TextColumn ids = TextColumn()
         cdef list refunded_ids = [], reversed_ids = []
         cdef bint is_found
         cdef Event *event
@@ -40,10 +40,10 @@ cdef class Engine(TransferRules):
         _reserve(ids._ends, command._count)
         for place in range(command._count):
             if command._events[place].id.size:
-                ids.add(command.span(command._events[place].id))
+                ids.add(command.slice(command._events[place].id))
         for place in range(command._transaction_count):
             if command._transactions[place].id.size:
-                ids.add(command.span(command._transactions[place].id))
+                ids.add(command.slice(command._transactions[place].id))
             if command._transactions[place].reverses.size:
                 self._name_reversed(command, &command._transactions[place], ids, reversed_ids)
         if not command._target_bytes:
@@ -54,18 +54,20 @@ cdef class Engine(TransferRules):
             self._prefetch_targets(command, place)
             if not event.target_id.size:
                 continue
-            is_found = self._find_target(event.target_fingerprint, command.span(event.target_id), &row, True)
+            is_found = self._find_target(event.target_fingerprint, command.slice(event.target_id), &row, True)
             # A retained hold that has ended may have been continued in rows that are only on disk.
             if not is_found or (row.row < self._first_row and self._deadlines.status(row.link)[0] != PENDING_OPEN):
-                ids.add(command.span(event.target_id))
+                ids.add(command.slice(event.target_id))
             if event.flags & REVERSAL and (not is_found or row.flags & REVERSAL):
                 refunded_ids.append(command.text(event.target_id))
         self._end()
         return ids, refunded_ids, reversed_ids
 
-    cdef int _name_reversed(self, TransferCommand command, Transaction *txn, Texts ids, list reversed_ids) except -1:
+    cdef int _name_reversed(
+        self, TransferCommand command, Transaction *txn, TextColumn ids, list reversed_ids
+    ) except -1:
         """Add the ids that the legs of a reversal may get, and its target unless that needs no row on disk."""
-        cdef Span target = command.span(txn.reverses)
+        cdef Slice target = command.slice(txn.reverses)
         cdef char id_[ID_LENGTH_MAX + 4]
         cdef Py_ssize_t index, count = LEGS_MAX
         cdef Row note, leg
@@ -81,7 +83,7 @@ cdef class Engine(TransferRules):
             ids.add(target)
             reversed_ids.append(command.text(txn.reverses))
         for index in range(count):
-            ids.add(_leg_id(id_, command.span(txn.id), index))
+            ids.add(_leg_id(id_, command.slice(txn.id), index))
         return 0
 
     def release_due(self, int64 time, Py_ssize_t count_max):
@@ -94,7 +96,7 @@ cdef class Engine(TransferRules):
         self._begin()
         while due != NULL and due.at <= time and count < count_max:
             self._read_pending(due.slot, &pending)
-            row.id = row.reference = row.caller = row.metadata = row.transaction_id = Span(NULL, 0)
+            row.id = row.reference = row.caller = row.metadata = row.transaction_id = Slice(NULL, 0)
             row.debit, row.credit, row.amount = pending.debit, pending.credit, pending.amount
             row.timestamp, row.code, row.flags, row.timeout_s = time, 0, EXPIRY, 0
             row.value_date = row.hold_total = row.expires_at = 0
@@ -161,8 +163,8 @@ cdef class Engine(TransferRules):
                 names.prefetch_name(command._events[place + STEP].credit)
             if place >= 0:
                 event = &command._events[place]
-                event.debit = names.confirmed(event.debit, event.debit_fingerprint, command.span(event.debit_account))
-                event.credit = names.confirmed(event.credit, event.credit_fingerprint, command.span(event.credit_account))
+                event.debit = names.confirmed(event.debit, event.debit_fingerprint, command.slice(event.debit_account))
+                event.credit = names.confirmed(event.credit, event.credit_fingerprint, command.slice(event.credit_account))
                 event.likely_debit, event.likely_credit = event.debit, event.credit
         return 0
 
@@ -241,7 +243,7 @@ cdef class Engine(TransferRules):
         for failed in range(first, end):
             if failed >= self._next_prefetch:
                 self._prefetch(failed)
-            result = self._create(&events[failed], self._command.time + failed + self._shift, Span(NULL, 0))
+            result = self._create(&events[failed], self._command.time + failed + self._shift, Slice(NULL, 0))
             if result != CREATED:
                 break
         else:
@@ -296,7 +298,7 @@ cdef class Engine(TransferRules):
     cdef int _try_transaction(self, Transaction *txn, int64 time) except -1:
         """Apply or refuse the transaction and add its receipt. Return its result, or ASK with nothing changed."""
         cdef Event *events = self._command._events
-        cdef Span id_ = self._command.span(txn.id)
+        cdef Slice id_ = self._command.slice(txn.id)
         cdef int64 last_timestamp = self._last_timestamp
         cdef Py_ssize_t place, index = 0, done = txn.first, first = self._open.count()
         cdef char *room = PyByteArray_AS_STRING(self._receipt)
@@ -354,14 +356,14 @@ cdef class Engine(TransferRules):
             found.transaction_id.size = 0
             if not self._repeats(leg, &found):
                 return False
-        return _is_same(note.reference, self._command.span(txn.reference)) and _is_same(
-            note.metadata, self._command.span(txn.metadata)
+        return _is_same(note.reference, self._command.slice(txn.reference)) and _is_same(
+            note.metadata, self._command.slice(txn.metadata)
         )
 
     cdef int _try_reversal(self, Transaction *txn, int64 time) except -1:
         """Like `_try_transaction`, for a new transaction that reverses one in memory."""
         cdef TransferCommand command = self._command
-        cdef Span reversed_id = command.span(txn.reverses)
+        cdef Slice reversed_id = command.slice(txn.reverses)
         cdef Py_ssize_t next_prefetch = self._next_prefetch
         cdef Target targets[LEGS_MAX]
         cdef Row note
@@ -402,18 +404,18 @@ cdef class Engine(TransferRules):
             count += 1
         return count if is_visible else 0
 
-    cdef int _check_conditions(self, Text conditions, Py_ssize_t *index) except -1:
+    cdef int _check_conditions(self, Extent conditions, Py_ssize_t *index) except -1:
         """Check a transaction's balance conditions. On a failure, `index` is set to the condition that failed."""
-        cdef Log log = Log(self._command._payload, conditions.start, conditions.start + conditions.size, False)
+        cdef Parser parser = Parser(self._command._payload, conditions.start, conditions.start + conditions.size, False)
         cdef Names names = self._names
         cdef Condition condition
-        cdef Span id_
+        cdef Slice id_
         cdef int32_t row
         cdef wide least, most
         cdef Py_ssize_t place
-        for place in range(_read_array(&log)):
-            _read_condition(&log, &condition)
-            index[0], id_ = place, self._command.span(condition.account_id)
+        for place in range(_read_array(&parser)):
+            _read_condition(&parser, &condition)
+            index[0], id_ = place, self._command.slice(condition.account_id)
             row = names.row_of(_fingerprint(id_), id_)
             if row == UNKNOWN:
                 return CONDITION_ACCOUNT_NOT_FOUND

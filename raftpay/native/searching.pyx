@@ -1,4 +1,20 @@
-# The inner loops of the index for account searches (ledger/query/account_index.py). Part of sealing.pyx.
+# cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
+"""The inner loops of the index for account searches (ledger/query/account_index.py)."""
+
+from cpython.array cimport array, clone
+from libc.stdint cimport uint8_t, uint32_t
+from libc.string cimport memcpy, memset
+
+ctypedef long long int64
+ctypedef unsigned long long uint64
+
+cdef extern from *:
+    const uint32_t RAFTPAY_SOURCE
+
+# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
+SOURCE_CRC = RAFTPAY_SOURCE
+
+include "indexes/packed_texts.pxi"
 
 cdef uint32_t _CRC_TABLE[256]
 

@@ -1,15 +1,15 @@
 # What a caller may see and do, like ledger/rules/permissions.py. Part of applying.pyx.
 
-cdef inline bint _starts_with(Span text, Span prefix) noexcept:
-    return text.size >= prefix.size and _is_same(Span(text.at, prefix.size), prefix)
+cdef inline bint _starts_with(Slice text, Slice prefix) noexcept:
+    return text.size >= prefix.size and _is_same(Slice(text.at, prefix.size), prefix)
 
 
-cdef inline bint _is_in_prefix(Span account_id, Span prefix) noexcept:
-    return _starts_with(account_id, prefix) and not _starts_with(account_id, Span("raftpay ", 8))
+cdef inline bint _is_in_prefix(Slice account_id, Slice prefix) noexcept:
+    return _starts_with(account_id, prefix) and not _starts_with(account_id, Slice("raftpay ", 8))
 
 
-cdef inline Span _bytes_span(bytes text) noexcept:
-    return Span(PyBytes_AS_STRING(text), Py_SIZE(text))
+cdef inline Slice _bytes_slice(bytes text) noexcept:
+    return Slice(PyBytes_AS_STRING(text), Py_SIZE(text))
 
 
 @cython.final
@@ -20,25 +20,25 @@ cdef class Rights:
     same prefix. `_may_capture` is None until it is needed.
     """
 
-    cdef Span name, prefix
+    cdef Slice name, prefix
     cdef bint is_limited
     cdef bytes _name, _prefix, _partner
     cdef dict _access
     cdef object _entry, _may_capture
-    cdef Texts _account_ids
+    cdef TextColumn _account_ids
 
-    def __cinit__(self, str name not None, dict access not None, Texts account_ids not None):
+    def __cinit__(self, str name not None, dict access not None, TextColumn account_ids not None):
         self._access, self._entry, self._account_ids = access, access.get(name), account_ids
         self._name = self._partner = name.encode()
         self._prefix = b"" if self._entry is None else self._entry.accounts.encode()
-        self.name, self.prefix = _bytes_span(self._name), _bytes_span(self._prefix)
+        self.name, self.prefix = _bytes_slice(self._name), _bytes_slice(self._prefix)
         self.is_limited = self.prefix.size != 0
 
-    cdef inline bint covers(self, Span account_id) noexcept:
+    cdef inline bint covers(self, Slice account_id) noexcept:
         return not self.is_limited or _is_in_prefix(account_id, self.prefix)
 
     cdef inline bint owns(self, int32_t account) noexcept:
-        return not self.is_limited or _is_in_prefix(self._account_ids.span(account), self.prefix)
+        return not self.is_limited or _is_in_prefix(self._account_ids.slice(account), self.prefix)
 
     cdef inline bint sees(self, Row *row) noexcept:
         return self.owns(row.debit) or self.owns(row.credit)
@@ -62,8 +62,8 @@ cdef class Rights:
             self._may_capture = "capture" not in self._entry.withheld
         return self._may_capture and self.owns(target.credit) and not target.flags & CLOSING
 
-    cdef bint _shares_prefix(self, Span other) except -1:
-        if _is_same(other, _bytes_span(self._partner)):
+    cdef bint _shares_prefix(self, Slice other) except -1:
+        if _is_same(other, _bytes_slice(self._partner)):
             return True
         cdef bytes name = other.at[: other.size]
         entry = self._access.get(name.decode())
@@ -77,33 +77,33 @@ def visible_receipts(list receipts not None, str prefix not None):
     """Remove the balances outside `prefix` from encoded receipts, like `visible_part` in server/write_replies.py."""
     cdef bytes encoded = prefix.encode()
     cdef bytearray room = bytearray(max(map(len, receipts), default=0))
-    return [_visible_part(receipt, _bytes_span(encoded), PyByteArray_AS_STRING(room)) for receipt in receipts]
+    return [_visible_part(receipt, _bytes_slice(encoded), PyByteArray_AS_STRING(room)) for receipt in receipts]
 
 
-cdef bytes _visible_part(bytes receipt, Span prefix, char *room):
+cdef bytes _visible_part(bytes receipt, Slice prefix, char *room):
     """Filter one receipt, using `room`, which is at least as long, for the balances that are kept."""
-    cdef Log log = Log(receipt, 0, <uint32_t>len(receipt), False)
+    cdef Parser parser = Parser(receipt, 0, <uint32_t>len(receipt), False)
     cdef uint32_t start, size = 0, kept = 0
     cdef char head[3]
-    cdef Span account_id
-    _expect(&log, _read_array(&log) == 6)
-    _read_number(&log)
-    for _ in range(_read_array(&log)):
-        _expect(&log, _read_array(&log) == 4)
+    cdef Slice account_id
+    _expect(&parser, _read_array(&parser) == 6)
+    _read_number(&parser)
+    for _ in range(_read_array(&parser)):
+        _expect(&parser, _read_array(&parser) == 4)
         for _ in range(3):
-            _read_text(&log)
-        _read_number(&log)
-    cdef uint32_t legs_end = log.at, count = _read_array(&log)
+            _read_text(&parser)
+        _read_number(&parser)
+    cdef uint32_t legs_end = parser.at, count = _read_array(&parser)
     for _ in range(count):
-        start = log.at
-        _expect(&log, _read_array(&log) == 5)
-        account_id = _span(log.payload, _read_text(&log))
+        start = parser.at
+        _expect(&parser, _read_array(&parser) == 5)
+        account_id = _slice(parser.payload, _read_text(&parser))
         for _ in range(4):
-            _read_number(&log)
+            _read_number(&parser)
         if _is_in_prefix(account_id, prefix):
-            memcpy(room + size, log.payload + start, log.at - start)
-            size, kept = size + log.at - start, kept + 1
-    assert not log.is_unsupported, "the ledger has encoded this receipt"
+            memcpy(room + size, parser.payload + start, parser.at - start)
+            size, kept = size + parser.at - start, kept + 1
+    assert not parser.is_unsupported, "the ledger has encoded this receipt"
     if kept == count:
         return receipt
-    return b"".join((receipt[:legs_end], head[: _put_array(head, kept) - head], room[:size], receipt[log.at :]))
+    return b"".join((receipt[:legs_end], head[: _put_array(head, kept) - head], room[:size], receipt[parser.at :]))

@@ -51,31 +51,32 @@ cdef class Screening:
     # The checks that need no ledger state, like `scope_violation`.
 
     cdef inline bint _is_in_scope(self, Event *event) except -1:
-        if not event.is_clean or event.flags & IMPORTED or self._may_be_reserved(self._command.span(event.id)):
+        if not event.is_clean or event.flags & IMPORTED or self._may_be_reserved(self._command.slice(event.id)):
             return False
-        if not event.flags & TARGETED and not self._rights.covers(self._command.span(event.debit_account)):
+        if not event.flags & TARGETED and not self._rights.covers(self._command.slice(event.debit_account)):
             return False
-        return not event.flags & USES_CREDIT or self._rights.covers(self._command.span(event.credit_account))
+        return not event.flags & USES_CREDIT or self._rights.covers(self._command.slice(event.credit_account))
 
     cdef bint _is_transaction_in_scope(self, Transaction *txn) except -1:
-        if not txn.is_usual or self._may_be_reserved(self._command.span(txn.id)):
+        if not txn.is_usual or self._may_be_reserved(self._command.slice(txn.id)):
             return False
         if not txn.conditions.size:
             return True
-        cdef Log log = Log(self._command._payload, txn.conditions.start, txn.conditions.start + txn.conditions.size, 0)
+        cdef uint32_t start = txn.conditions.start
+        cdef Parser parser = Parser(self._command._payload, start, start + txn.conditions.size, False)
         cdef Condition condition
-        for _ in range(_read_array(&log)):
-            _read_condition(&log, &condition)
-            if not self._rights.covers(self._command.span(condition.account_id)):
+        for _ in range(_read_array(&parser)):
+            _read_condition(&parser, &condition)
+            if not self._rights.covers(self._command.slice(condition.account_id)):
                 return False
         return not txn.reverses.size
 
-    cdef inline bint _may_be_reserved(self, Span id_) except -1:
+    cdef inline bint _may_be_reserved(self, Slice id_) except -1:
         cdef const char *colon = <const char *>memchr(id_.at, c':', id_.size)
         if colon == NULL:
             return False
         for word in self._reserved:
-            if _is_same(Span(id_.at, colon - id_.at), _bytes_span(<bytes?>word)):
+            if _is_same(Slice(id_.at, colon - id_.at), _bytes_slice(<bytes?>word)):
                 return True
         return colon - id_.at == FILE_HASH_LENGTH
 
@@ -91,7 +92,7 @@ cdef class Screening:
         return 0
 
     cdef inline bint _passes(self, Event *event, int flags) except -1:
-        cdef Span credited = self._command.span(event.credit_account)
+        cdef Slice credited = self._command.slice(event.credit_account)
         cdef Row target
         if not event.is_usual:
             return False
@@ -99,7 +100,7 @@ cdef class Screening:
             if not flags & (LINKED | PENDING) or self._rights.covers(credited):
                 return True
             return self._takes_any_credit(self._rules._names.row_of(event.credit_fingerprint, credited))
-        if not self._rules._find_target(event.target_fingerprint, self._command.span(event.target_id), &target, True):
+        if not self._rules._find_target(event.target_fingerprint, self._command.slice(event.target_id), &target, True):
             return False
         if target.flags == NOTE or not self._rights.may_target(flags, &target):
             return False

@@ -1,16 +1,16 @@
-# Low-level operations on numeric columns (array) and text columns (Texts). Part of applying.pyx.
+# Low-level operations on numeric columns (array) and text columns (TextColumn). Part of applying.pyx.
 
 cdef array _INT32 = array("i"), _INT64 = array("q")
 
 
-cdef struct Span:
+cdef struct Slice:
     const char *at
     Py_ssize_t size
 
 
-cdef inline Span _span_of(str text) noexcept:
+cdef inline Slice _slice_of(str text) noexcept:
     """Return the bytes of a string, which must be ASCII, without copying them."""
-    return Span(PyUnicode_1BYTE_DATA(text), PyUnicode_GET_LENGTH(text))
+    return Slice(PyUnicode_1BYTE_DATA(text), PyUnicode_GET_LENGTH(text))
 
 
 cdef inline uint64 _word(const char *text) noexcept:
@@ -32,7 +32,7 @@ cdef inline uint64 _short_word(const char *text, Py_ssize_t size) noexcept:
 # Ids are so short that calling the C library would take longer than the work. So the next functions handle eight bytes
 # at a time, and the last word may overlap the one before it.
 
-cdef inline bint _is_same(Span one, Span other) noexcept:
+cdef inline bint _is_same(Slice one, Slice other) noexcept:
     cdef Py_ssize_t at = 0, size = one.size
     if size != other.size:
         return False
@@ -45,7 +45,7 @@ cdef inline bint _is_same(Span one, Span other) noexcept:
     return _word(one.at + size - 8) == _word(other.at + size - 8)
 
 
-cdef inline bint _is_less(Span one, Span other) noexcept:
+cdef inline bint _is_less(Slice one, Slice other) noexcept:
     cdef Py_ssize_t at = 0, size = min(one.size, other.size)
     while at + 8 <= size:
         if _word(one.at + at) != _word(other.at + at):
@@ -56,7 +56,7 @@ cdef inline bint _is_less(Span one, Span other) noexcept:
     return <uint8_t>one.at[at] < <uint8_t>other.at[at] if at < size else one.size < other.size
 
 
-cdef inline void _copy(char *to, Span text) noexcept:
+cdef inline void _copy(char *to, Slice text) noexcept:
     """Copy a text, which must not be empty, with fixed-size moves that may overlap."""
     cdef Py_ssize_t size = text.size
     if size > 64:
@@ -97,7 +97,7 @@ cdef inline uint64 hash_of(const char *text, Py_ssize_t size) noexcept:
     return _folded(state ^ <uint64>size) & RAFTPAY_HASH_MASK
 
 
-cdef inline bint _is_ascii(Span text) noexcept:
+cdef inline bint _is_ascii(Slice text) noexcept:
     cdef Py_ssize_t place
     cdef uint8_t all_bits = 0
     for place in range(text.size):
@@ -123,7 +123,7 @@ cdef int _copy_column(char *to, bytearray data, Py_ssize_t size) except -1:
     return 0
 
 
-cdef inline Py_ssize_t _length_of(Span text) noexcept nogil:
+cdef inline Py_ssize_t _length_of(Slice text) noexcept nogil:
     """Return the number of characters. In UTF-8, all bytes of a character except the first have the form 0b10xxxxxx."""
     cdef uint64 word, ones = 0x0101010101010101ULL
     cdef Py_ssize_t at = 0, length = text.size
@@ -140,7 +140,7 @@ cdef inline Py_ssize_t _length_of(Span text) noexcept nogil:
 
 cdef void _count_characters(const char *data, const int64 *ends, int *lengths, Py_ssize_t count) noexcept nogil:
     cdef Py_ssize_t place
-    cdef Span text = Span(data, 0)
+    cdef Slice text = Slice(data, 0)
     for place in range(count):
         text.at += text.size
         text.size = data + ends[place] - text.at
@@ -194,7 +194,7 @@ cdef extern from "<string.h>":
 
 
 @cython.final
-cdef class Texts:
+cdef class TextColumn:
     """A compact column of texts, which behaves like a list of str as far as the ledger needs.
 
     In a list, each id or reference would take 60 more bytes and an allocation of its own. Here the first `_size` bytes
@@ -215,13 +215,13 @@ cdef class Texts:
             PyByteArray_Resize(self._data, self._size + self._size // 4 + size)
         return 0
 
-    cdef inline int add(self, Span text) except -1:
+    cdef inline int add(self, Slice text) except -1:
         """Append a text, which may point into this same column."""
         if text.size:
             self._add_bytes(text)
         return _append[int64](self._ends, self._size)
 
-    cdef int _add_bytes(self, Span text) except -1:
+    cdef int _add_bytes(self, Slice text) except -1:
         """Append a text's bytes. This is separate from `add`, so that the many empty texts cost no call."""
         cdef size_t offset
         if self._size + text.size > Py_SIZE(self._data):
@@ -247,8 +247,8 @@ cdef class Texts:
     cdef inline const char *at(self, Py_ssize_t place) noexcept:
         return PyByteArray_AS_STRING(self._data) + self.start(place)
 
-    cdef inline Span span(self, Py_ssize_t place) noexcept:
-        return Span(self.at(place), self.end(place) - self.start(place))
+    cdef inline Slice slice(self, Py_ssize_t place) noexcept:
+        return Slice(self.at(place), self.end(place) - self.start(place))
 
     cdef str text(self, Py_ssize_t place):
         if self.end(place) == self.start(place):
@@ -260,17 +260,17 @@ cdef class Texts:
         if text is None:
             raise TypeError("expected a text, found None")
         if PyUnicode_IS_ASCII(text):
-            self.add(_span_of(text))
+            self.add(_slice_of(text))
         else:
             encoded = text.encode("utf-8", "surrogatepass")
-            self.add(Span(encoded, len(encoded)))
+            self.add(Slice(encoded, len(encoded)))
 
     def extend(self, texts):
-        if not isinstance(texts, Texts):
+        if not isinstance(texts, TextColumn):
             for text in texts:
                 self.append(text)
             return
-        cdef Texts other = texts
+        cdef TextColumn other = texts
         cdef Py_ssize_t place, count = len(other), start = self._size
         if not count:
             return
@@ -306,9 +306,9 @@ cdef class Texts:
         return self.text(place)
 
     def part(self, Py_ssize_t first, Py_ssize_t last):
-        """Return the texts [first, last) as a new Texts."""
+        """Return the texts [first, last) as a new TextColumn."""
         assert 0 <= first <= last <= len(self)
-        cdef Texts texts = Texts()
+        cdef TextColumn texts = TextColumn()
         cdef Py_ssize_t place, start = self.start(first), size = self.start(last) - start
         if first == last:
             return texts
@@ -377,7 +377,7 @@ cdef class Texts:
                     place = middle + 1
                 else:
                     high = middle
-            if at + size <= self.end(place) and (not is_whole or self.span(place).size == size):
+            if at + size <= self.end(place) and (not is_whole or self.slice(place).size == size):
                 found.append(place)
             at = self.end(place)
         return found
@@ -389,7 +389,7 @@ cdef class Texts:
         cdef const int64 *ends = self._ends.data.as_longlongs
         cdef int *length = lengths.data.as_ints
         cdef Py_ssize_t place, count = len(self)
-        if not _is_ascii(Span(data, self._size)):
+        if not _is_ascii(Slice(data, self._size)):
             if self._size < LONG_BYTES:
                 _count_characters(data, ends, length, count)
                 return lengths
@@ -406,7 +406,7 @@ cdef class Texts:
     cdef bint _are_equal(self, Py_ssize_t first, Py_ssize_t last) noexcept:
         """Return whether the texts in the non-empty range [first, last) are all equal, which is common."""
         cdef const int64 *ends = self._ends.data.as_longlongs
-        cdef int64 size = self.span(first).size, rest = ends[last - 1] - ends[first], difference = 0
+        cdef int64 size = self.slice(first).size, rest = ends[last - 1] - ends[first], difference = 0
         cdef Py_ssize_t place
         if rest != size * (last - 1 - first):
             return False
@@ -421,10 +421,10 @@ cdef class Texts:
     def extremes(self, Py_ssize_t first, Py_ssize_t last):
         """Return the smallest and the largest text in the non-empty range [first, last), as UTF-8."""
         assert 0 <= first < last <= len(self)
-        cdef Span text, least = self.span(first), greatest = least
+        cdef Slice text, least = self.slice(first), greatest = least
         cdef Py_ssize_t place
         for place in range(last if self._are_equal(first, last) else first + 1, last):
-            text = self.span(place)
+            text = self.slice(place)
             if _is_less(greatest, text):
                 greatest = text
             elif _is_less(text, least):
@@ -435,12 +435,12 @@ cdef class Texts:
         """Run-length encode the texts [first, last), like `runs_of` in ledger/snapshot/digest.py."""
         assert 0 <= first <= last <= len(self)
         cdef array counts = clone(_INT32, 0, zero=False)
-        cdef Texts texts = Texts()
+        cdef TextColumn texts = TextColumn()
         cdef Py_ssize_t place, start = first
         for place in range(last if first < last and self._are_equal(first, last) else first + 1, last + 1):
-            if place == last or not _is_same(self.span(place), self.span(start)):
+            if place == last or not _is_same(self.slice(place), self.slice(start)):
                 _append[int32_t](counts, place - start)
-                texts.add(self.span(start))
+                texts.add(self.slice(start))
                 start = place
         return counts, texts
 
@@ -486,13 +486,13 @@ cdef void _copy_kept(char *to, const char *data, const int64 *ends, const uint8_
         start = ends[place]
 
 
-cdef Texts _selected_texts(Texts column, const uint8_t[::1] is_kept):
+cdef TextColumn _selected_texts(TextColumn column, const uint8_t[::1] is_kept):
     """Return the chosen texts of a column, which must no longer change."""
-    cdef Texts texts = Texts()
+    cdef TextColumn texts = TextColumn()
     cdef Py_ssize_t place, size = 0
     for place in range(len(is_kept)):
         if is_kept[place]:
-            size += column.span(place).size
+            size += column.slice(place).size
             _append[int64](texts._ends, size)
     texts.reserve(size)
     texts._size = size
@@ -512,7 +512,7 @@ def selected(column, const uint8_t[::1] is_kept not None):
     """Return a new column of the same type, with the values whose entry in `is_kept` is nonzero."""
     assert len(column) == len(is_kept)
     cdef Py_ssize_t place, size, count = 0
-    if isinstance(column, Texts):
+    if isinstance(column, TextColumn):
         return _selected_texts(column, is_kept)
     cdef array numbers = column
     for place in range(len(is_kept)):

@@ -18,7 +18,7 @@ cdef inline char *_put_number(char *to, uint64 number) noexcept:
     return to + 1 + (1 << power)
 
 
-cdef inline char *_put_id(char *to, Span id_) except NULL:
+cdef inline char *_put_id(char *to, Slice id_) except NULL:
     assert 0 < id_.size <= ID_LENGTH_MAX
     to = _put_head(to, id_.size, 0xA0 if id_.size < 32 else 0xD9)
     memcpy(to, id_.at, id_.size)
@@ -38,7 +38,7 @@ cdef bytes _refusal(char *start, int result, Py_ssize_t index, bint is_of_condit
     return start[: to + (not is_of_condition) - start]
 
 
-cdef bytes _receipt(char *start, View block, Py_ssize_t first, Texts names, Balances *of):
+cdef bytes _receipt(char *start, TypedRows block, Py_ssize_t first, TextColumn names, Balances *of):
     """Encode the receipt of a transaction whose legs are the block's rows from offset `first` on.
 
     `start` is a buffer of RECEIPT_BYTES_MAX bytes, and `names` holds the ids of all accounts.
@@ -54,10 +54,10 @@ cdef bytes _receipt(char *start, View block, Py_ssize_t first, Texts names, Bala
     for place in range(first, block.count()):
         if _is_successor(block.flags.data.as_ushorts[place]):
             continue
-        to = _put_id(_put_array(to, 4), block.ids.span(place))
+        to = _put_id(_put_array(to, 4), block.ids.slice(place))
         for side in range(2):
             account = block.credits.data.as_ints[place] if side else block.debits.data.as_ints[place]
-            to = _put_id(to, names.span(account))
+            to = _put_id(to, names.slice(account))
             touched[count], known = account, 0
             while touched[known] != account:
                 known += 1
@@ -66,7 +66,7 @@ cdef bytes _receipt(char *start, View block, Py_ssize_t first, Texts names, Bala
     to = _put_array(to, count)
     for place in range(count):
         account = touched[place]
-        to = _put_id(_put_array(to, 5), names.span(account))
+        to = _put_id(_put_array(to, 5), names.slice(account))
         to = _put_number(_put_number(to, of.debits_pending[account]), of.debits_posted[account])
         to = _put_number(_put_number(to, of.credits_pending[account]), of.credits_posted[account])
     # A successful transaction has the reason 0, and nil for the failed leg and condition.

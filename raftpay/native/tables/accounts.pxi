@@ -14,10 +14,10 @@ def move_to_own_pages(column):
     towards RLIMIT_DATA.
     """
     cdef array numbers
-    if isinstance(column, Texts):
-        PyByteArray_Resize((<Texts>column)._data, max((<Texts>column)._size, <Py_ssize_t>OWN_PAGES_BYTES))
-        PyByteArray_Resize((<Texts>column)._data, (<Texts>column)._size)
-        numbers = (<Texts>column)._ends
+    if isinstance(column, TextColumn):
+        PyByteArray_Resize((<TextColumn>column)._data, max((<TextColumn>column)._size, <Py_ssize_t>OWN_PAGES_BYTES))
+        PyByteArray_Resize((<TextColumn>column)._data, (<TextColumn>column)._size)
+        numbers = (<TextColumn>column)._ends
     else:
         numbers = (<InternedTexts>column)._numbers if isinstance(column, InternedTexts) else column
     cdef Py_ssize_t count = Py_SIZE(numbers)
@@ -35,11 +35,11 @@ cdef class InternedTexts:
 
     cdef array _numbers
     cdef list _texts
-    cdef Texts _encoded
+    cdef TextColumn _encoded
     cdef dict _known
 
     def __cinit__(self):
-        self._numbers, self._texts, self._encoded, self._known = clone(_INT32, 0, zero=False), [], Texts(), {}
+        self._numbers, self._texts, self._encoded, self._known = clone(_INT32, 0, zero=False), [], TextColumn(), {}
 
     cdef int32_t intern(self, text) except -1:
         """Return the number that stands for the text, and assign one if the text is new."""
@@ -53,8 +53,8 @@ cdef class InternedTexts:
     cdef inline int32_t number(self, Py_ssize_t place) noexcept:
         return self._numbers.data.as_ints[place]
 
-    cdef inline Span span(self, Py_ssize_t place) noexcept:
-        return self._encoded.span(self.number(place))
+    cdef inline Slice slice(self, Py_ssize_t place) noexcept:
+        return self._encoded.slice(self.number(place))
 
     def __len__(self):
         return Py_SIZE(self._numbers)
@@ -80,13 +80,13 @@ cdef class InternedTexts:
         return self._texts[self._numbers.pop()]
 
     def part(self, Py_ssize_t first, Py_ssize_t last):
-        """Return the texts [first, last) as a new Texts."""
+        """Return the texts [first, last) as a new TextColumn."""
         assert 0 <= first <= last <= len(self)
-        cdef Texts texts = Texts()
+        cdef TextColumn texts = TextColumn()
         cdef Py_ssize_t place
         _reserve(texts._ends, last - first)
         for place in range(first, last):
-            texts.add(self.span(place))
+            texts.add(self.slice(place))
         return texts
 
     def numbered(self, Py_ssize_t first, Py_ssize_t last):
@@ -162,12 +162,12 @@ cdef class Names:
     `_memory` owns their slots.
     """
 
-    cdef Texts _texts
+    cdef TextColumn _texts
     cdef list _memory
     cdef NameShard _shards[NAME_SHARDS]
     cdef Py_ssize_t _count
 
-    def __cinit__(self, Texts ids not None):
+    def __cinit__(self, TextColumn ids not None):
         cdef Py_ssize_t number
         self._texts, self._memory = ids, [None] * NAME_SHARDS
         for number in range(NAME_SHARDS):
@@ -221,7 +221,7 @@ cdef class Names:
 
     cdef int remove(self, int32_t row) except -1:
         """Remove an account. The entries that follow it are put in again, so that no search ends at the gap."""
-        cdef uint64 fingerprint = _fingerprint(self._texts.span(row))
+        cdef uint64 fingerprint = _fingerprint(self._texts.slice(row))
         cdef NameShard *shard = self._shard(fingerprint)
         cdef NameSlot *slot = self.slot(fingerprint)
         cdef NameSlot moved
@@ -257,19 +257,19 @@ cdef class Names:
             prefetch(self._texts.at(row))
             prefetch(self._texts.at(row + 1))
 
-    cdef inline int32_t confirmed(self, int32_t guess, uint64 fingerprint, Span name) noexcept:
+    cdef inline int32_t confirmed(self, int32_t guess, uint64 fingerprint, Slice name) noexcept:
         """Return the number of the account `name`, trying `guess` first. An empty name gives UNNAMED."""
         if not name.size:
             return UNNAMED
-        return guess if guess >= 0 and _is_same(self._texts.span(guess), name) else self.row_of(fingerprint, name)
+        return guess if guess >= 0 and _is_same(self._texts.slice(guess), name) else self.row_of(fingerprint, name)
 
-    cdef inline int32_t row_of(self, uint64 fingerprint, Span name) noexcept:
+    cdef inline int32_t row_of(self, uint64 fingerprint, Slice name) noexcept:
         """Return the number of the account `name`, or UNKNOWN if there is no such account."""
         cdef NameShard *shard = self._shard(fingerprint)
         cdef uint32_t tag = _tag_of(fingerprint)
         cdef NameSlot *slot = _home(shard, tag)
         while slot.number:
-            if slot.tag == tag and _is_same(self._texts.span(slot.number - 1), name):
+            if slot.tag == tag and _is_same(self._texts.slice(slot.number - 1), name):
                 return <int32_t>slot.number - 1
             slot = _following(shard, slot)
         return UNKNOWN
@@ -277,7 +277,7 @@ cdef class Names:
     cdef inline int32_t _find(self, id_) noexcept:
         if not isinstance(id_, str) or not PyUnicode_IS_ASCII(<str>id_):
             return UNKNOWN
-        return self.row_of(_fingerprint(_span_of(<str>id_)), _span_of(<str>id_))
+        return self.row_of(_fingerprint(_slice_of(<str>id_)), _slice_of(<str>id_))
 
     def __contains__(self, id_):
         return self._find(id_) != UNKNOWN
@@ -295,7 +295,7 @@ cdef class Names:
     def __setitem__(self, id_, int32_t row):
         """Add a new id, which must already be in the column at `row`."""
         assert self._texts[row] == id_ and row >= 0 and id_ not in self
-        self.put(_fingerprint(self._texts.span(row)), row)
+        self.put(_fingerprint(self._texts.slice(row)), row)
 
     def __delitem__(self, id_):
         """Remove an id, which must still be in the column."""
@@ -307,10 +307,10 @@ cdef class Names:
         cdef Py_ssize_t row, end = len(self._texts)
         assert 0 <= first <= end
         for row in range(first - AHEAD, end):
-            if row >= first and self.row_of(fingerprints[row % AHEAD], self._texts.span(row)) == UNKNOWN:
+            if row >= first and self.row_of(fingerprints[row % AHEAD], self._texts.slice(row)) == UNKNOWN:
                 self.put(fingerprints[row % AHEAD], row)
             if row + AHEAD < end:
-                fingerprints[(row + AHEAD) % AHEAD] = _fingerprint(self._texts.span(row + AHEAD))
+                fingerprints[(row + AHEAD) % AHEAD] = _fingerprint(self._texts.slice(row + AHEAD))
                 prefetch(self.slot(fingerprints[(row + AHEAD) % AHEAD]))
 
 

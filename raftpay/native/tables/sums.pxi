@@ -3,10 +3,10 @@ cdef class _Line:
     cdef wide of[5]
 
 
-cdef inline bint _begins_with(Span text, str start) noexcept:
+cdef inline bint _begins_with(Slice text, str start) noexcept:
     """Return whether `text`, which must be ASCII, starts with `start`."""
     cdef Py_ssize_t length = PyUnicode_GET_LENGTH(start)
-    return PyUnicode_IS_ASCII(start) and length <= text.size and _is_same(Span(text.at, length), _span_of(start))
+    return PyUnicode_IS_ASCII(start) and length <= text.size and _is_same(Slice(text.at, length), _slice_of(start))
 
 
 @cython.final
@@ -18,7 +18,7 @@ cdef class GroupSums:
     """
 
     cdef object _accounts
-    cdef Texts _ids
+    cdef TextColumn _ids
     cdef InternedTexts _currencies
     cdef int32_t _currency
     cdef str _prefix, _hidden, _after, _until, _name
@@ -84,7 +84,7 @@ cdef class GroupSums:
 
     cdef bint _find(self, Py_ssize_t account) except -1:
         """Return whether the account is part of the sum, and if so set `_line` to its totals."""
-        if (self._reads_ids or self._name is None) and not self._find_group(self._ids.span(account)):
+        if (self._reads_ids or self._name is None) and not self._find_group(self._ids.slice(account)):
             return False
         if self._currencies.number(account) != self._currency:
             self._currency = self._currencies.number(account)
@@ -95,7 +95,7 @@ cdef class GroupSums:
                 self._count += 1
         return True
 
-    cdef bint _find_group(self, Span id_) except -1:
+    cdef bint _find_group(self, Slice id_) except -1:
         """Select the account's group, like AccountGroups.name_of. Return False if it is not part of the sum."""
         cdef Py_ssize_t length = 0, colons = 0
         if not _begins_with(id_, self._prefix) or (len(self._hidden) and _begins_with(id_, self._hidden)):

@@ -10,7 +10,7 @@ cdef extern from *:
     #include <sys/syscall.h>
     #endif
 
-    /* As in sealing_index.pxi. */
+    /* As in indexes/keys_and_filters.pxi. */
     static inline int read_cached(int descriptor, char *to, size_t size, long long offset) {
     #ifdef SYS_preadv2
         struct iovec part = {to, size};
@@ -54,7 +54,7 @@ cdef struct Column:
     Field number, size
     Section texts, ends
 
-cdef struct Span:
+cdef struct Range:
     int64 first, end
 
 # This names what a slot of the cache has. No file has the serial 0.
@@ -266,7 +266,7 @@ cdef class Cache:
             done += part
         return 0
 
-    cdef bytes piece(self, File file, Section section, Span span):
+    cdef bytes piece(self, File file, Section section, Range span):
         file.check(0 <= span.end - span.first <= PIECE_BYTES_MAX)
         cdef bytes found = PyBytes_FromStringAndSize(NULL, span.end - span.first)
         self.copy(file, section, span.first, len(found), PyBytes_AS_STRING(found))
@@ -278,13 +278,13 @@ cdef class Cache:
         self.copy(file, section, place * width, width, &found)
         return found
 
-    cdef Span text(self, File file, int column, int64 place) except *:
+    cdef Range text(self, File file, int column, int64 place) except *:
         """Return the byte range of a text within the texts of its column."""
         cdef Section ends = file.column[column].ends
         if not ends.size:
-            return Span(0, 0)
+            return Range(0, 0)
         cdef int64 end = self.number(file, ends, place, 4)
-        return Span(self.number(file, ends, place - 1, 4) if place else 0, end)
+        return Range(self.number(file, ends, place - 1, 4) if place else 0, end)
 
     # Rows.
 
@@ -344,13 +344,13 @@ cdef class Cache:
         file.check(found < file.count)
         return found
 
-    cdef Span entries(self, File file, int64 account, int64 first, int64 last) except *:
+    cdef Range entries(self, File file, int64 account, int64 first, int64 last) except *:
         """Return the range of the account's index entries whose rows are in [first, last)."""
-        cdef Span span
+        cdef Range span
         if file.heads is None:
-            file.heads = self.piece(file, file.account_heads, Span(0, file.account_heads.size))
+            file.heads = self.piece(file, file.account_heads, Range(0, file.account_heads.size))
         if file.is_row_major:
-            span = Span(self._count_before(file, account), self._count_before(file, account + 1))
+            span = Range(self._count_before(file, account), self._count_before(file, account + 1))
         else:
             span = self._columnar_entries(file, account)
         if first > file.first:
@@ -359,7 +359,7 @@ cdef class Cache:
             span.end = self._first_from(file, span, last - file.first)
         return span
 
-    cdef int64 _first_from(self, File file, Span span, int64 place) except -1:
+    cdef int64 _first_from(self, File file, Range span, int64 place) except -1:
         cdef int64 middle
         while span.first < span.end:
             middle = (span.first + span.end) // 2
@@ -386,7 +386,7 @@ cdef class Cache:
                 high = middle
         return first + low
 
-    cdef Span _columnar_entries(self, File file, int64 account) except *:
+    cdef Range _columnar_entries(self, File file, int64 account) except *:
         cdef int64 part = _count_heads_below(file.heads, account + 1), middle, found
         cdef int64 low = max(0, part - 1) * HEAD_STRIDE, high = min(part * HEAD_STRIDE, file.accounts.size // 4)
         while low < high:
@@ -394,9 +394,9 @@ cdef class Cache:
             found = self.number(file, file.accounts, middle, 4)
             if found == account:
                 low = self.number(file, file.entry_starts, middle, 4)
-                return Span(low, self.number(file, file.entry_starts, middle + 1, 4))
+                return Range(low, self.number(file, file.entry_starts, middle + 1, 4))
             low, high = (middle + 1, high) if found < account else (low, middle)
-        return Span(0, 0)
+        return Range(0, 0)
 
 
 cdef inline int64 _count_heads_below(bytes heads, int64 account) noexcept:

@@ -390,7 +390,7 @@ cdef class Replier(RowReader):
         cdef int64 last = min(page.last, self._base), at, entry
         cdef Walk walk = self._walk(page.account, page.first, last, -1 if page.newest_first else 1)
         cdef int64 number = self._next_segment(&walk)
-        cdef Span entries
+        cdef Range entries
         cdef File file
         while number >= 0:
             file = self._open(number)

@@ -1,24 +1,24 @@
 # Converts metadata from msgpack to the stored JSON text that ledger/fields.py defines. Part of applying.pyx.
 
 cdef struct Pair:
-    Span key, value
+    Slice key, value
 
 
-cdef inline int _compare(Span one, Span other) noexcept:
+cdef inline int _compare(Slice one, Slice other) noexcept:
     """Compare two texts bytewise, which for UTF-8 gives the same order as comparing their characters."""
     if one.size and other.size and one.at[0] != other.at[0]:
         return <uint8_t>one.at[0] - <uint8_t>other.at[0]
     return memcmp(one.at, other.at, min(one.size, other.size)) or (one.size > other.size) - (one.size < other.size)
 
 
-cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Text metadata) noexcept:
+cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Extent metadata) noexcept:
     """Merge valid metadata into the sorted `pairs`, where a later value wins. Return the new number of pairs."""
-    cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
+    cdef Parser parser = Parser(payload, metadata.start, metadata.start + metadata.size, False)
     cdef Pair pair
     cdef int place
-    for _ in range(_read_map(&log) if metadata.size else 0):
-        pair.key = _span(payload, _read_text(&log))
-        pair.value = _span(payload, _read_text(&log))
+    for _ in range(_read_map(&parser) if metadata.size else 0):
+        pair.key = _slice(payload, _read_text(&parser))
+        pair.value = _slice(payload, _read_text(&parser))
         place = count
         while place and _compare(pairs[place - 1].key, pair.key) >= 0:
             place -= 1
@@ -37,7 +37,7 @@ cdef inline bint _needs_no_escape(uint64 word) noexcept:
     return not ((word - 0x20 * ones) | (quotes - ones) | (backslashes - ones)) & ~word & 0x80 * ones
 
 
-cdef inline char *_put_quoted(char *to, Span text, char following) noexcept:
+cdef inline char *_put_quoted(char *to, Slice text, char following) noexcept:
     """Write a JSON string and the character `following`. Return the end address, or NULL for a control character."""
     cdef Py_ssize_t place, plain = 0
     cdef char byte
@@ -59,7 +59,7 @@ cdef inline char *_put_quoted(char *to, Span text, char following) noexcept:
     return to + 2
 
 
-cdef Py_ssize_t _put_metadata(char *start, const uint8_t *payload, Text shared, Text own) noexcept:
+cdef Py_ssize_t _put_metadata(char *start, const uint8_t *payload, Extent shared, Extent own) noexcept:
     """Write the merged `shared` and `own` metadata as JSON, and return its size, or 0 to leave it to Python.
 
     Each map must be within its limits. The output needs at most three times their size.
