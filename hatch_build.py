@@ -8,13 +8,16 @@ import os
 import re
 import shlex
 import shutil
+import struct
 import subprocess
 import sys
 import sysconfig
 import tempfile
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from zlib import crc32
 
@@ -24,7 +27,6 @@ from packaging.tags import sys_tags
 # The oldest that all 64-bit machines have a tag for.
 GLIBC_MINOR_MIN = 17
 FOLDER = Path("raftpay", "native")
-RESULTS = Path("ledger", "results.py")
 # Read before any thread starts: sysconfig hands out its table while it is still filling it.
 SUFFIX, COMPILER, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "CC", "LDSHARED")
 HEADERS = Path(sysconfig.get_path("include"))
@@ -53,6 +55,7 @@ def portable_tag(modules: list[Path]) -> str | None:
 
 def build(root: Path) -> list[Path]:
     """Compiles the modules side by side. Returns all of them, or none after a warning: raftpay uses all or none."""
+    write_constants(root)
     sources = sorted((root / FOLDER).glob("*.pyx"))
     if outdated := [source for source in sources if is_outdated(source)]:
         try:
@@ -86,24 +89,84 @@ def compiler_command() -> list[str]:
 
 
 def parts_of(source: Path) -> list[Path]:
-    """Returns NAME.pyx, the files that it includes, and for applying.pyx the file of the result numbers."""
-    results = [source.parents[1] / RESULTS] if source.stem == "applying" else []
+    """Returns NAME.pyx and the files that it includes."""
     included = re.findall(r'\ninclude "(.+)"', source.read_text("utf-8"))
-    return [source, *(source.parent / part for part in included), *results]
+    return [source, *(source.parent / part for part in included)]
 
 
-def result_constants(results: Path) -> str:
-    """Returns the members of CreateTransferResult as a Cython enum.
+class Definitions(dict[str, Any]):
+    """The top-level names of one Python file, each evaluated when it is first asked for.
 
     The file is parsed and not imported, because raftpay's dependencies are not installed while a wheel is built.
     """
-    classes = {node.name: node for node in ast.parse(results.read_bytes()).body if isinstance(node, ast.ClassDef)}
-    lines = ["cdef enum:\n"]
-    for member in classes["CreateTransferResult"].body:
-        match member:
-            case ast.Assign([ast.Name(name)], ast.Tuple([ast.Constant(int(number)), *_])):
-                lines.append(f"    {name} = {number}\n")
-    return "".join(lines)
+
+    def __init__(self, root: Path, file: Path) -> None:
+        self._root = root
+        self._statements = ast.parse((root / file).read_bytes()).body
+
+    def __missing__(self, wanted: str) -> object:
+        for statement in self._statements:
+            match statement:
+                case ast.AnnAssign(ast.Name(name), _, ast.expr() as value) | ast.Assign([ast.Name(name)], value):
+                    if name == wanted:
+                        return self.evaluate(ast.unparse(value))
+                case ast.ClassDef(name) if name == wanted:
+                    return members_of(statement)
+                case ast.ImportFrom(str(module), names) if wanted in (one.name for one in names):
+                    return Definitions(self._root, Path(*module.split(".")).with_suffix(".py"))[wanted]
+        raise KeyError(wanted)
+
+    def evaluate(self, expression: str) -> Any:
+        return eval(expression, {"__builtins__": {"int": int, "struct": struct}}, self)  # noqa: S307  (our own source)
+
+
+def members_of(definition: ast.ClassDef) -> SimpleNamespace:
+    """Returns the numbers of an enum's members, and the field names and the tag of a msgspec Struct."""
+    members: dict[str, object] = {}
+    fields = []
+    for statement in definition.body:
+        match statement:
+            case ast.Assign([ast.Name(name)], ast.Constant(int(number)) | ast.Tuple([ast.Constant(int(number)), *_])):
+                members[name] = number
+            case ast.AnnAssign(ast.Name(name)):
+                fields.append(name)
+    tag = next((ast.literal_eval(option.value) for option in definition.keywords if option.arg == "tag"), None)
+    return SimpleNamespace(**members, __struct_fields__=tuple(fields), __struct_config__=SimpleNamespace(tag=tag))
+
+
+def declarations_of(entry: str, definitions: Definitions) -> list[str]:
+    """Returns the Cython declarations for one entry of constants.toml."""
+    if entry.endswith(".*"):
+        members = vars(definitions[entry.removesuffix(".*")])
+        return [f"cdef enum: {name} = {number}" for name, number in members.items() if isinstance(number, int)]
+    name, _, expression = entry.partition(" = ")
+    value = definitions.evaluate(expression or name)
+    if isinstance(value, str):
+        return [f"cdef const char *{name} = {value.encode()!r}"]
+    if value.bit_length() < 32:  # The members of a C enum have the type int.
+        return [f"cdef enum: {name} = {value}"]
+    return [f"cdef {'int64' if value.bit_length() < 64 else 'uint64'} {name} = {value:#x}"]
+
+
+def generated_files(root: Path) -> dict[Path, str]:
+    """Returns the path and the text of each file of constants, as constants.toml and the Python code define them."""
+    files = {}
+    for extension, entries_by_file in tomllib.loads((root / FOLDER / "constants.toml").read_text()).items():
+        lines = ["# hatch_build.py generates this file from constants.toml and the Python code. Do not edit it."]
+        for file, entries in entries_by_file.items():
+            definitions = Definitions(root, FOLDER.parent / file)
+            lines += ["", f"# {file}"]
+            for entry in entries:
+                lines += declarations_of(entry, definitions)
+        files[root / FOLDER / "generated" / f"{extension}.pxi"] = "\n".join(lines) + "\n"
+    return files
+
+
+def write_constants(root: Path) -> None:
+    """Writes only the files whose text has changed, so that other changes to the Python code compile nothing."""
+    for path, text in generated_files(root).items():
+        if not path.exists() or path.read_text() != text:
+            path.write_text(text)
 
 
 def is_outdated(source: Path) -> bool:
@@ -121,10 +184,8 @@ def compile_module(compiler: list[str], source: Path) -> None:
     flags += shlex.split(os.environ.get("CFLAGS", ""))
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
-        if source.stem == "applying":
-            Path(folder, "results.pxi").write_text(result_constants(source.parents[1] / RESULTS))
         for command in (
-            [sys.executable, "-m", "cython", "-3", "-I", folder, str(source), "-o", str(translated)],
+            [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],
             [*compiler, *flags, str(translated), "-o", str(made)],
         ):
             subprocess.run(command, check=True, capture_output=True, text=True)

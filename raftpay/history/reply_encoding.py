@@ -21,11 +21,8 @@ from raftpay.ledger.types import AUDIT_ACCOUNT
 # `_CELLS` lists the values that compiled code can put into the record of a row, and to which it refers by index.
 # `_BALANCES` are the four balances of the queried account.
 _BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
-_CELLS: Final = [
-    *(column.name for column in COLUMNS),
-    *_BALANCES,
-    *("currency", "pending_status", "captured", "remaining", "refunded"),
-]
+_AFTER_COLUMNS: Final = (*_BALANCES, "currency", "pending_status", "captured", "remaining", "refunded")
+_CELLS: Final = [*(column.name for column in COLUMNS), *_AFTER_COLUMNS]
 # Maps the name of a field in a reply to its name in `_CELLS`, where the two differ.
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
 

@@ -13,6 +13,8 @@ SYSTEM_PREFIX: Final = "raftpay "
 # `raftpay pay` records each payment file, and each run of the command, in these accounts (payments/register.py).
 FILES_ACCOUNT: Final = "raftpay:files"
 RUNS_ACCOUNT: Final = "raftpay:runs"
+# The ids of the transfers of a payment file begin with a hash of this many hexadecimal digits, and a colon.
+FILE_HASH_LENGTH: Final = 32
 BENCH_PREFIX: Final = "raftpay:bench:"
 # To record who placed a hold, the leader sends a transfer that is meant to fail, so that only its id is stored
 # (server/ownership_marks.py). Such ids start with this prefix.

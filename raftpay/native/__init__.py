@@ -7,6 +7,8 @@
     syncing.pyx    runs the thread that syncs the journal
     json_text.pyx  writes the gateway's JSON
 
+constants.toml lists the constants that they take from the Python code, and generated/ has their values.
+
 Without them, Python code does the same work several times more slowly. Set RAFTPAY_PURE=1 to switch them off.
 """
 
@@ -25,8 +27,6 @@ def is_current(name: str, crc: int) -> bool:
     if not source.exists():
         return True
     sources = [source, *(source.parent / part for part in re.findall(r'\ninclude "(.+)"', source.read_text("utf-8")))]
-    if name == "applying":
-        sources.append(source.parents[1] / "ledger" / "results.py")
     return crc32(b"".join(path.read_bytes() for path in sources)) == crc
 
 

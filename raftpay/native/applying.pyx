@@ -75,25 +75,11 @@ cdef extern from "Python.h":
     Py_ssize_t PyUnicode_GET_LENGTH(str text)
     const char *PyUnicode_1BYTE_DATA(str text)
 
+include "generated/applying.pxi"
+
 cdef enum:
-    ID_LENGTH_MAX = 64
-    REFERENCE_LENGTH_MAX = 140
-    METADATA_PAIRS_MAX = 16
-    METADATA_KEY_LENGTH_MAX = 40
-    METADATA_VALUE_LENGTH_MAX = 255
-    METADATA_BYTES_MAX = 8192
-    LEGS_MAX = 256
-    CONDITIONS_MAX = 16
     DETAILS_BYTES_MAX = 64 + 2 * ID_LENGTH_MAX + CONDITIONS_MAX * (64 + 2 * ID_LENGTH_MAX)
-    # The ids of a payment file's transfers begin with a hash of this length and a colon (server/account_scope.py).
-    FILE_HASH_LENGTH = 32
-    # These are the msgpack tags of two request types, and NoteKind.TRANSACTION.
-    CREATE_TRANSFERS = 2
-    CREATE_TRANSACTIONS = 6
-    TRANSACTION = 5
-    CHECKPOINT_ROWS = 32
     LOOKUPS_PER_PROGRESS = 512
-    NANOSECONDS = 1000000000
     # Memory is prefetched this many transfers ahead.
     AHEAD = 12
     STEP = 6
@@ -102,54 +88,14 @@ cdef enum:
     # A binary search first tries the items within this distance of an interpolated guess.
     NEAR = 8
     NO_AMOUNT = -1
-    NO_LINK = -1
     # These stand in for an account number when the account does not exist, or when its id is empty.
     UNKNOWN = -1
     UNNAMED = -2
-
-# These are the bits of Accounts.guards (ledger/tables/accounts.py).
-cdef enum:
-    LIMITS_DEBITS = 2
-    LIMITS_CREDITS = 4
-    FROZEN = 32
-    CLOSED = 64
-
-# These are the flags of a row (ledger/types.py, ledger/row.py).
-cdef enum:
-    LINKED = 1
-    PENDING = 2
-    POST = 4
-    VOID = 8
-    BALANCING_DEBIT = 16
-    BALANCING_CREDIT = 32
-    CLOSING_DEBIT = 64
-    CLOSING_CREDIT = 128
-    IMPORTED = 256
-    REVERSAL = 512
-    MAKER_ONLY = 1024
-    FORCED = 2048
-    KEEP_REST = 4096
-    ADJUST = 8192
-    NOTE = 16384
-    EXPIRY = 32768
-    HAS_METADATA = 1 << 24  # These two bits are defined in ledger/command_codec.py.
-    HAS_VALUE_DATE = 1 << 25
-    CARD_FLAGS = FORCED | KEEP_REST | ADJUST  # TAKE_REST is left to Python.
-    SUCCESSOR = PENDING | KEEP_REST
-    BALANCING = BALANCING_DEBIT | BALANCING_CREDIT
-    CLOSING = CLOSING_DEBIT | CLOSING_CREDIT
+    # These are sets of a row's flags.
     ENDING = POST | VOID | EXPIRY
-    TARGETED = POST | VOID | ADJUST | REVERSAL
     USES_CREDIT = CLOSING_CREDIT | BALANCING_CREDIT
 
-# These are the statuses of a hold (ledger/tables/holds.py).
-cdef enum:
-    PENDING_OPEN = 0
-    POSTED = 1
-    VOIDED = 2
-    EXPIRED = 3
-
-cdef int64 AMOUNT_MAX = 0x7FFFFFFFFFFFFFFF, PAYLOAD_BYTES_MAX = 0xFFFFFFFF
+cdef int64 PAYLOAD_BYTES_MAX = 0xFFFFFFFF
 
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE

@@ -33,23 +33,12 @@ cdef extern from *:
     int trailing_zeros "__builtin_ctz" (uint32_t number) noexcept nogil
     void prefetch "__builtin_prefetch" (const void *address) noexcept nogil
 
-# These are the indexes of the columns of ledger/row.py, whose order never changes.
-cdef enum:
-    ID, DEBIT, CREDIT, AMOUNT, TIMESTAMP, CODE, FLAGS, REFERENCE, LINK, TARGET_ID, TARGET_AMOUNT, TIMEOUT_S
-    CALLER, METADATA, TRANSACTION_ID, VALUE_DATE, HOLD_TOTAL, EXPIRES_AT, LATER
+include "generated/paging.pxi"
 
-# These are flags of a row (ledger/row.py).
 cdef enum:
-    PENDING = 2
-    POST = 4
-    VOID = 8
-    REVERSAL = 512
-    KEEP_REST = 4096
-    ADJUST = 8192
-    NOTE = 1 << 14
-    EXPIRY = 1 << 15
+    # This module does not know the columns from this index on.
+    LATER = EXPIRES_AT + 1
     ENDING = POST | VOID | EXPIRY
-    TARGETED = ENDING | REVERSAL
 
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE

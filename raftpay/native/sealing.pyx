@@ -21,19 +21,14 @@ cdef extern from *:
     uint64 swapped "__builtin_bswap64" (uint64 number) noexcept nogil
     void prefetch "__builtin_prefetch" (const void *place) noexcept nogil
 
+include "generated/sealing.pxi"
+
 cdef enum:
-    BLOCK = 128
-    MINIBLOCK = 32
-    MINIBLOCKS = 4  # A Parquet delta block has this many miniblocks.
+    MINIBLOCKS = BLOCK // MINIBLOCK  # A Parquet delta block has this many miniblocks.
     BLOCK_BYTES_MAX = 10 + MINIBLOCKS + 8 * BLOCK
     # A 64-bit number may start in the middle of a byte, so reading it can touch nine bytes.
     CHECKED_BYTES = 9
     COLUMNS_MAX = 64
-    # These are flags of a row (ledger/row.py).
-    PENDING = 2
-    POST = 4
-    VOID = 8
-    EXPIRY = 1 << 15
 
 # hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE

@@ -29,7 +29,7 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
-from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
+from raftpay.ledger.internal_accounts import FILE_HASH_LENGTH, FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
 from raftpay.ledger.rules.permissions import is_in_prefix
 from raftpay.ledger.rules.transactions import complete_legs
 from raftpay.protocol import Operation, Operations
@@ -74,7 +74,9 @@ _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _O
 _conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
 # This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
 # some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
-_OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
+_OF_PAY: Final = re.compile(
+    rf"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{{24}}|[0-9a-f]{{{FILE_HASH_LENGTH}}}:\d+:\d+$"
+)
 # This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). The first group is an account
 # id, and only that account's owner may use the transfer id. The owner may also use it for a zero transfer between the
 # internal accounts in which `raftpay pay` records its files.

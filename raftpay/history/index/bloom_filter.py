@@ -30,8 +30,9 @@ _IDS_PER_BLOCK: Final = 32
 _OTHER_KEYS_PER_BLOCK: Final = 64
 WORDS: Final = 15
 _BITS_PER_KEY: Final = 8
-_ODD: Final = 0x9E3779B97F4A7C15
-_FACTORS: Final = np.array([pow(_ODD, power + 2, 2**64) for power in range(WORDS)], np.uint64)
+# The multiplier that spreads a key's bits, and that the checksums of blocks and of lookup records use.
+ODD: Final = 0x9E3779B97F4A7C15
+_FACTORS: Final = np.array([pow(ODD, power + 2, 2**64) for power in range(WORDS)], np.uint64)
 
 Blocks = NDArray[np.uint32]
 
@@ -58,7 +59,7 @@ def blocks_for(id_keys: int, other_keys: int) -> tuple[int, int]:
 def _bits_of(fingerprint: int) -> int:
     bits = 0
     for _ in range(_BITS_PER_KEY):
-        fingerprint = fingerprint * _ODD & MASK
+        fingerprint = fingerprint * ODD & MASK
         bits |= 1 << ((fingerprint >> 32) * 32 * WORDS >> 32)
     return bits
 
@@ -71,13 +72,13 @@ def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int
     starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
     bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
     for _ in range(_BITS_PER_KEY):
-        state *= np.uint64(_ODD)
+        state *= np.uint64(ODD)
         bits[starts + ((state >> 32) * (32 * WORDS) >> 32).view(np.int64)] = True
     blocks |= np.packbits(bits, bitorder="little").view("<u4").reshape(blocks.shape)
 
 
 def checksums(blocks: Blocks, numbers: NDArray[np.uint64], salt: int) -> NDArray[np.uint32]:
-    totals = blocks[:, :WORDS].astype(np.uint64) @ _FACTORS + (numbers + np.uint64(salt)) * np.uint64(_ODD)
+    totals = blocks[:, :WORDS].astype(np.uint64) @ _FACTORS + (numbers + np.uint64(salt)) * np.uint64(ODD)
     found: NDArray[np.uint32] = np.maximum(totals >> 32, 1).astype(np.uint32)
     return found
 

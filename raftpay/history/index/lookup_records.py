@@ -18,6 +18,7 @@ import numpy as np
 
 from raftpay import native
 from raftpay.history.columns import PIECE_ROWS, AccountMoves, Ints, Numbers
+from raftpay.history.index.bloom_filter import ODD
 
 LONG_TEXTS: Final = "long_texts"
 BLOCK_BYTES: Final = 512
@@ -26,7 +27,6 @@ _CHECKSUM_BYTES: Final = 4
 TEXTS_BYTES_MAX: Final = 256
 # On average, at most this many bytes of that room stay unused in each row.
 _UNUSED_BYTES_MAX: Final = 32
-_ODD: Final = 0x9E3779B97F4A7C15
 
 
 def salts_of(digest: bytes) -> tuple[int, int]:
@@ -102,8 +102,8 @@ def with_checksums(records: Numbers, salt: int) -> memoryview:
 
 def put_checksums(records: Numbers, salt: int) -> None:
     """Set the last word of each record to a weighted sum of its other words and of its number plus `salt`."""
-    factors = np.array([pow(_ODD, power + 2, 2**64) for power in range(records.shape[1] - 1)], np.uint64)
+    factors = np.array([pow(ODD, power + 2, 2**64) for power in range(records.shape[1] - 1)], np.uint64)
     for first in range(0, len(records), PIECE_ROWS):
         some = records[first : first + PIECE_ROWS]
-        seeds = (np.arange(first, first + len(some), dtype=np.uint64) + np.uint64(salt)) * np.uint64(_ODD)
+        seeds = (np.arange(first, first + len(some), dtype=np.uint64) + np.uint64(salt)) * np.uint64(ODD)
         some[:, -1] = (some[:, :-1].astype(np.uint64) @ factors + seeds) >> 32

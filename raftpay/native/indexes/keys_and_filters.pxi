@@ -36,22 +36,12 @@ cdef extern from *:
     bint read_waiting(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
 
 cdef enum:
-    ID_LENGTH_MAX = 64 + 20  # The id of a row that continues a hold also has a number at its end.
-    UUID_LENGTH = 36
-    UUID_VERSION_PLACE = 14
-    PAGE_BYTES = 4096
-    # A Bloom filter block has 15 words of bits, followed by their checksum.
-    FILTER_BYTES = 64
-    FILTER_WORDS = 15
-    FILTER_BLOCKS_PER_PAGE = 63
-    FILTER_BITS_PER_KEY = 8
+    ROW_ID_LENGTH_MAX = ID_LENGTH_MAX + 20  # The id of a row that continues a hold also has a number at its end.
     # Filter blocks are prefetched this many fingerprints ahead.
     AHEAD = 16
     # Reads this close together are merged, because copying the gap takes less time than another system call.
     GAP_BYTES_MAX = 6144
     SPAN_BYTES_MAX = 32768
-
-cdef uint64 ODD = 0x9E3779B97F4A7C15
 
 
 def fingerprints(bytes data not None, array starts, array ends not None, tuple key not None):
@@ -103,14 +93,14 @@ cdef inline int _order(const char *one, const char *other, Py_ssize_t size) noex
 def bounds_of(bytes data not None, array ends not None):
     """Return the smallest and largest id of each family, like `bounds_of` in history/index/keys.py."""
     cdef const int64 *end = _ends_in(data, ends)
-    cdef const char *least[ID_LENGTH_MAX + 1]
-    cdef const char *greatest[ID_LENGTH_MAX + 1]
+    cdef const char *least[ROW_ID_LENGTH_MAX + 1]
+    cdef const char *greatest[ROW_ID_LENGTH_MAX + 1]
     cdef const char *text = data
     cdef Py_ssize_t place, size, family
     memset(least, 0, sizeof(least))
     for place in range(len(ends)):
         size = end[place] - (end[place - 1] if place else 0)
-        assert size <= ID_LENGTH_MAX
+        assert size <= ROW_ID_LENGTH_MAX
         if size:
             family = _family(text, size)
             if least[family] == NULL:
@@ -121,7 +111,7 @@ def bounds_of(bytes data not None, array ends not None):
                 least[family] = text
         text += size
     found = {}
-    for family in range(ID_LENGTH_MAX + 1):
+    for family in range(ROW_ID_LENGTH_MAX + 1):
         if least[family] != NULL:
             size = family or UUID_LENGTH
             found[family] = least[family][:size], greatest[family][:size]
@@ -132,8 +122,8 @@ def within(bytes data not None, array ends not None, array places, dict bounds n
     """Return the indexes of the ids that lie within `bounds`, like `within` in history/index/keys.py."""
     cdef const int64 *end = _ends_in(data, ends)
     cdef const int64 *wanted = NULL
-    cdef const char *least[ID_LENGTH_MAX + 1]
-    cdef const char *greatest[ID_LENGTH_MAX + 1]
+    cdef const char *least[ROW_ID_LENGTH_MAX + 1]
+    cdef const char *greatest[ROW_ID_LENGTH_MAX + 1]
     cdef const char *text
     cdef Py_ssize_t at, place, start, size, family, texts = len(ends), count = texts, kept = 0
     cdef bytes low, high
@@ -141,7 +131,7 @@ def within(bytes data not None, array ends not None, array places, dict bounds n
         wanted, count = _cells(places), len(places)
     memset(least, 0, sizeof(least))
     for family, (low, high) in bounds.items():
-        assert 0 <= family <= ID_LENGTH_MAX and len(low) == len(high) == (family or UUID_LENGTH)
+        assert 0 <= family <= ROW_ID_LENGTH_MAX and len(low) == len(high) == (family or UUID_LENGTH)
         least[family], greatest[family] = low, high
     cdef array found = clone(_PLACES, count, zero=False)
     for at in range(count):
@@ -149,7 +139,7 @@ def within(bytes data not None, array ends not None, array places, dict bounds n
         assert 0 <= place < texts
         start = end[place - 1] if place else 0
         text, size = PyBytes_AS_STRING(data) + start, end[place] - start
-        if not 0 < size <= ID_LENGTH_MAX:
+        if not 0 < size <= ROW_ID_LENGTH_MAX:
             continue
         family = _family(text, size)
         if least[family] != NULL and _order(text, greatest[family], size) <= 0 <= _order(text, least[family], size):

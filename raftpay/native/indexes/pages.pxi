@@ -8,9 +8,7 @@ cdef object crc32c
 from crc32c import crc32c
 
 cdef enum:
-    CONTENT_BYTES = 4092
-    PAGE_ENTRIES = 341
-    PAGE_WORDS = 512
+    PAGE_WORDS = PAGE_BYTES // 8
 
 cdef struct Source:
     int descriptor
@@ -97,7 +95,7 @@ cdef bint _probe(
 ) except -1:
     """Append the offsets that the index stores for a fingerprint to `found`. Return False if a read fails."""
     cdef uint64[PAGE_WORDS] page
-    cdef const char *offsets = <const char *>page + 8 * PAGE_ENTRIES
+    cdef const char *offsets = <const char *>page + OFFSETS_START
     cdef uint32_t[FILTER_WORDS + 1] block
     cdef uint32_t offset
     cdef int64 number = 0, first, count, at, end, middle, level = len(levels) - 1

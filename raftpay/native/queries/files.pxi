@@ -27,11 +27,6 @@ from crc32c import crc32c
 from mmap import MAP_PRIVATE, mmap
 
 cdef enum:
-    PAGE_BYTES = 4096
-    CONTENT_BYTES = 4092
-    HEAD_STRIDE = 512
-    BLOCK_BYTES = 512
-    UUID_BYTES = 16
     # A row's cells are the columns of ledger/row.py and eight balances.
     CELLS_MAX = 40
     # This sanity limit is far above the size of any valid text or directory index.

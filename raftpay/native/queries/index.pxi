@@ -1,14 +1,7 @@
 # Searches the files of the key index and of the index by account (history/index/runs.py). Part of paging.pyx.
 
 cdef enum:
-    PAGE_ENTRIES = 341
     LEVELS_MAX = 8
-    FILTER_BYTES = 64
-    FILTER_WORDS = 15
-    FILTER_BLOCKS_PER_PAGE = 63
-    FILTER_BITS_PER_KEY = 8
-    UUID_LENGTH = 36
-    UUID_VERSION_PLACE = 14
 
 cdef struct Entry:
     uint64 key
@@ -128,7 +121,7 @@ cdef class Run(Pages):
         self.check(0 <= place < self.count)
         cdef const char *page = cache.page(self, self.first_pages[0] + place // PAGE_ENTRIES)
         memcpy(&found.key, page + 8 * (place % PAGE_ENTRIES), 8)
-        memcpy(&found.value, page + 8 * PAGE_ENTRIES + 4 * (place % PAGE_ENTRIES), 4)
+        memcpy(&found.value, page + OFFSETS_START + 4 * (place % PAGE_ENTRIES), 4)
         return found
 
 

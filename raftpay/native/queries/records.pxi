@@ -2,9 +2,8 @@
 
 cdef enum:
     RECORD_BYTES_MAX = 640
-    RECORD_WORDS_MAX = 160
+    RECORD_WORDS_MAX = RECORD_BYTES_MAX // 4
 
-cdef uint64 ODD = 0x9E3779B97F4A7C15
 cdef uint64[RECORD_WORDS_MAX] _FACTORS
 _FACTORS = [pow(<object>ODD, <object>power + 2, 2**64) for power in range(RECORD_WORDS_MAX)]
 

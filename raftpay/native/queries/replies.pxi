@@ -10,13 +10,7 @@ cdef enum:
     COLUMNAR_ITEMS_MAX = 100
     HITS_MAX = 8
     PROBES_MAX = 2
-    CHECKPOINT_ROWS = 32
     GROUP_SEGMENTS_MAX = 32
-
-# These are bits of Accounts.guards (ledger/tables/accounts.py).
-cdef enum:
-    FROZEN = 32
-    CLOSED = 64
 
 
 @cython.final
@@ -303,6 +297,7 @@ cdef class Replier(RowReader):
         Return False if no run covers the segment.
         """
         cdef int64 first, last, place, group = number - number % width
+        cdef int64 key = (walk.account << SEGMENT_BITS) + group
         cdef Entry entry
         cdef Run run
         for covering in reversed(runs):
@@ -312,12 +307,12 @@ cdef class Replier(RowReader):
             if number < first:
                 continue
             run = _compiled(covering)
-            place = run.count_below(self._cache, (walk.account << 32) + group + (walk.step < 0)) - (walk.step < 0)
+            place = run.count_below(self._cache, key + (walk.step < 0)) - (walk.step < 0)
             entry = run.entry(self._cache, place) if 0 <= place < run.count else Entry(~0ULL, 0)
-            if entry.key >> 32 != <uint64>walk.account:
+            if entry.key >> SEGMENT_BITS != <uint64>walk.account:
                 _pass(walk, last if walk.step > 0 else first)
                 return True
-            walk.group, walk.bits = entry.key & 0xFFFFFFFFULL, entry.value
+            walk.group, walk.bits = entry.key & ((1ULL << SEGMENT_BITS) - 1), entry.value
             run.check(first <= walk.group <= last and (walk.group - group) * walk.step >= 0 and not walk.group % width)
             if walk.group != group:
                 _pass(walk, walk.group - 1 if walk.step > 0 else walk.group + width)
@@ -573,7 +568,7 @@ cdef class Replier(RowReader):
             raise NotAtOnce
         cdef int status = _status_after(ending.flags) if ending.flags else OPEN
         if cells[TIMEOUT_S] and not cells[EXPIRES_AT]:
-            cells[EXPIRES_AT] = cells[TIMESTAMP] + cells[TIMEOUT_S] * 1000000000LL
+            cells[EXPIRES_AT] = cells[TIMESTAMP] + cells[TIMEOUT_S] * NANOSECONDS
         cells[self._count + CAPTURED] = ending.amount if status == POSTED else 0
         cells[self._count + REMAINING] = cells[AMOUNT] if status == OPEN else 0
         return self._put_transfer(HELD, status)

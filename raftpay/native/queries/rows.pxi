@@ -3,19 +3,14 @@
 cdef enum:
     ENDINGS_MAX = 64
 
-# These are the statuses of a hold (ledger/tables/holds.py), and two values for rows that have none.
+# These two follow the statuses of a hold: for a row that is no hold, and for a hold whose status is not known.
 cdef enum:
-    OPEN, POSTED, VOIDED, EXPIRED, NO_HOLD, UNKNOWN
+    NO_HOLD = EXPIRED + 1
+    UNKNOWN = EXPIRED + 2
 
 # These are the kinds of transfer records: as in a page, and as in a lookup of a payment and of a hold.
 cdef enum:
     LISTED, PAID, HELD
-
-# The cells of a row's columns are followed by the account's four balances, and then by these (`_CELLS` in
-# history/reply_encoding.py).
-cdef enum:
-    CURRENCY = 4
-    STATUS, CAPTURED, REMAINING, REFUNDED
 
 cdef struct Filter:
     # `code` is -1 for any, and `side` is DEBIT, CREDIT, or 0 for both.
@@ -29,7 +24,7 @@ cdef Filter _filter_of(query) except *:
     """Return the filters of a RowQuery or an AccountQuery. A client may send any integers as times and code."""
     cdef Filter found
     code, time_from, time_to, direction = query.code, query.time_from, query.time_to, query.direction
-    found.code = -1 if code is None else code if 0 <= code <= 0xFFFF else -2
+    found.code = -1 if code is None else code if 0 <= code <= CODE_MAX else -2
     found.side = 0 if not direction else DEBIT if direction == "debit" else CREDIT
     try:
         found.time_from, found.time_to = time_from, time_to
@@ -340,7 +335,7 @@ cdef class RowReader:
                 reply.name(self._status_names[self._cells[cell]])
             elif cell == VALUE_DATE:
                 if self._file is not None:
-                    self._file.check(0 <= self._cells[cell] <= 0xFFFF)
+                    self._file.check(0 <= self._cells[cell] <= DAY_MAX)
                 day = <bytes?>self._encode_date(self._cells[cell])
                 reply.put(day, len(day))
             else:

@@ -368,7 +368,7 @@ cdef class CommandApplier(TransferRules):
         cdef Target targets[LEGS_MAX]
         cdef Row note
         self._release_texts()
-        if self._version < 5 or self._find_stored(txn.fingerprint, txn.id, &note):
+        if self._version < SETTINGS_VERSION or self._find_stored(txn.fingerprint, txn.id, &note):
             return ASK
         if not self._find(_fingerprint(reversed_id), reversed_id, &note) or note.flags != NOTE:
             return ASK

@@ -1,8 +1,5 @@
 # The checks of ledger/rules/transfers.py that need only rows and balances. Part of applying.pyx.
 
-# hatch_build.py generates this file. It has a C constant for each member of CreateTransferResult (ledger/results.py).
-include "results.pxi"
-
 # A check returns ASK instead of a result if Python must decide.
 cdef enum:
     ASK = 255

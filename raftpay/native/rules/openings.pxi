@@ -1,12 +1,9 @@
 # Opens accounts by the rules of ledger/rules/accounts.py. Every refusal is left to Python. Part of applying.pyx.
 
-# These are flags of an account (ledger/types.py). LINKED, LIMITS_DEBITS and LIMITS_CREDITS are such flags too.
+# These are sets of an account's flags.
 cdef enum:
-    OPENED_IMPORTED = 8
-    OPENED_CLOSED = 16
     LIMITS = LIMITS_DEBITS | LIMITS_CREDITS
-    ACCOUNT_FLAGS = LINKED | LIMITS | OPENED_IMPORTED | OPENED_CLOSED
-    CURRENCY_LENGTH_MAX = 12
+    ACCOUNT_FLAGS = OPENED_LINKED | LIMITS | OPENED_IMPORTED | OPENED_CLOSED
 
 
 cdef struct Opening:
@@ -48,7 +45,7 @@ cdef inline bint _is_valid_opening(Parser *parser, Opening *event) except -1:
         and event.id.size != 0
         and _is_id_or_empty(parser, event.id)
         and _is_currency(_slice(parser.payload, event.currency))
-        and 0 <= event.code <= 0xFFFF
+        and 0 <= event.code <= CODE_MAX
         and _is_text(_slice(parser.payload, event.reference), REFERENCE_LENGTH_MAX)
         and (event.overdraft_limit == 0 or (event.overdraft_limit > 0 and event.flags & LIMITS_DEBITS != 0))
         and (not event.metadata.size or _is_metadata(parser.payload, event.metadata))

@@ -1,11 +1,14 @@
 # What a caller may see and do, like ledger/rules/permissions.py. Part of applying.pyx.
 
+cdef Slice _SYSTEM_PREFIX = Slice(SYSTEM_PREFIX, strlen(SYSTEM_PREFIX))
+
+
 cdef inline bint _starts_with(Slice text, Slice prefix) noexcept:
     return text.size >= prefix.size and _is_same(Slice(text.at, prefix.size), prefix)
 
 
 cdef inline bint _is_in_prefix(Slice account_id, Slice prefix) noexcept:
-    return _starts_with(account_id, prefix) and not _starts_with(account_id, Slice("raftpay ", 8))
+    return _starts_with(account_id, prefix) and not _starts_with(account_id, _SYSTEM_PREFIX)
 
 
 cdef inline Slice _bytes_slice(bytes text) noexcept:

@@ -53,7 +53,7 @@ cdef class Screening:
     cdef inline bint _is_in_scope(self, Event *event) except -1:
         if not event.is_clean or event.flags & IMPORTED or self._may_be_reserved(self._command.slice(event.id)):
             return False
-        if not event.flags & TARGETED and not self._rights.covers(self._command.slice(event.debit_account)):
+        if not event.flags & HAS_TARGET and not self._rights.covers(self._command.slice(event.debit_account)):
             return False
         return not event.flags & USES_CREDIT or self._rights.covers(self._command.slice(event.credit_account))
 

@@ -147,11 +147,11 @@ cdef class TransferRules(Tables):
 
         Version 1 has other rules for targets, and for overflows, which Python handles anyway.
         """
-        if self._version < 5 and (event.flags & CARD_FLAGS or event.value_date):
+        if self._version < CARDS_VERSION and (event.flags & CARD_FLAGS or event.value_date):
             return False
         if event.target_id.size:
-            return event.is_usual and self._version > 1
-        return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
+            return event.is_usual and self._version > FIRST_VERSION
+        return event.is_usual and (self._version >= CALLERS_VERSION or not event.flags & MAKER_ONLY)
 
     cdef inline int _create(self, Event *event, int64 time, Slice transaction_id) except -1:
         """Apply a transfer or leg and return CREATED, or return the refusal, or ASK if Python must decide."""

@@ -1,0 +1,167 @@
+# hatch_build.py generates this file from constants.toml and the Python code. Do not edit it.
+
+# ledger/types.py
+cdef int64 AMOUNT_MAX = 0x7fffffffffffffff
+cdef enum: CODE_MAX = 65535
+cdef enum: CONDITIONS_MAX = 16
+cdef enum: CURRENCY_LENGTH_MAX = 12
+cdef enum: ID_LENGTH_MAX = 64
+cdef enum: LEGS_MAX = 256
+cdef enum: METADATA_BYTES_MAX = 8192
+cdef enum: METADATA_KEY_LENGTH_MAX = 40
+cdef enum: METADATA_PAIRS_MAX = 16
+cdef enum: METADATA_VALUE_LENGTH_MAX = 255
+cdef enum: REFERENCE_LENGTH_MAX = 140
+cdef enum: CALLERS_VERSION = 4
+cdef enum: CARDS_VERSION = 5
+cdef enum: SETTINGS_VERSION = 5
+cdef enum: CREATE_TRANSFERS = 2
+cdef enum: CREATE_TRANSACTIONS = 6
+cdef enum: LINKED = 1
+cdef enum: MAKER_ONLY = 1024
+cdef enum: OPENED_LINKED = 1
+cdef enum: OPENED_IMPORTED = 8
+cdef enum: OPENED_CLOSED = 16
+
+# ledger/results.py
+cdef enum: CREATED = 0
+cdef enum: LINKED_EVENT_FAILED = 1
+cdef enum: LINKED_EVENT_CHAIN_OPEN = 2
+cdef enum: IMPORTED_EVENT_EXPECTED = 3
+cdef enum: IMPORTED_EVENT_NOT_EXPECTED = 4
+cdef enum: TIMESTAMP_MUST_BE_ZERO = 5
+cdef enum: IMPORTED_EVENT_TIMESTAMP_OUT_OF_RANGE = 6
+cdef enum: IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE = 7
+cdef enum: RESERVED_FLAG = 8
+cdef enum: ID_INVALID = 9
+cdef enum: EXISTS_WITH_DIFFERENT_FLAGS = 10
+cdef enum: EXISTS_WITH_DIFFERENT_TARGET_ID = 11
+cdef enum: EXISTS_WITH_DIFFERENT_TIMEOUT = 12
+cdef enum: EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT = 13
+cdef enum: EXISTS_WITH_DIFFERENT_CREDIT_ACCOUNT = 14
+cdef enum: EXISTS_WITH_DIFFERENT_AMOUNT = 15
+cdef enum: EXISTS_WITH_DIFFERENT_REFERENCE = 16
+cdef enum: EXISTS_WITH_DIFFERENT_CURRENCY = 17
+cdef enum: EXISTS_WITH_DIFFERENT_CODE = 18
+cdef enum: EXISTS = 19
+cdef enum: ID_ALREADY_FAILED = 20
+cdef enum: FLAGS_ARE_MUTUALLY_EXCLUSIVE = 21
+cdef enum: DEBIT_ACCOUNT_ID_INVALID = 22
+cdef enum: CREDIT_ACCOUNT_ID_INVALID = 23
+cdef enum: ACCOUNTS_MUST_BE_DIFFERENT = 24
+cdef enum: TARGET_ID_MUST_BE_EMPTY = 25
+cdef enum: TARGET_ID_MUST_NOT_BE_EMPTY = 26
+cdef enum: TARGET_ID_INVALID = 27
+cdef enum: TARGET_ID_MUST_BE_DIFFERENT = 28
+cdef enum: TIMEOUT_RESERVED_FOR_PENDING_TRANSFER = 29
+cdef enum: CLOSING_TRANSFER_MUST_BE_PENDING = 30
+cdef enum: AMOUNT_INVALID = 31
+cdef enum: REFERENCE_INVALID = 32
+cdef enum: CODE_INVALID = 33
+cdef enum: DEBIT_ACCOUNT_NOT_FOUND = 34
+cdef enum: CREDIT_ACCOUNT_NOT_FOUND = 35
+cdef enum: ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY = 36
+cdef enum: TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS = 37
+cdef enum: PENDING_TRANSFER_NOT_FOUND = 38
+cdef enum: PENDING_TRANSFER_NOT_PENDING = 39
+cdef enum: PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT = 40
+cdef enum: PENDING_TRANSFER_HAS_DIFFERENT_CREDIT_ACCOUNT = 41
+cdef enum: PENDING_TRANSFER_HAS_DIFFERENT_CURRENCY = 42
+cdef enum: PENDING_TRANSFER_HAS_DIFFERENT_CODE = 43
+cdef enum: EXCEEDS_PENDING_TRANSFER_AMOUNT = 44
+cdef enum: PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT = 45
+cdef enum: PENDING_TRANSFER_ALREADY_POSTED = 46
+cdef enum: PENDING_TRANSFER_ALREADY_VOIDED = 47
+cdef enum: PENDING_TRANSFER_EXPIRED = 48
+cdef enum: REVERSED_TRANSFER_NOT_FOUND = 49
+cdef enum: REVERSED_TRANSFER_NOT_POSTED = 50
+cdef enum: EXCEEDS_REVERSIBLE_AMOUNT = 51
+cdef enum: IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS = 52
+cdef enum: IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_DEBIT_ACCOUNT = 53
+cdef enum: IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_CREDIT_ACCOUNT = 54
+cdef enum: IMPORTED_EVENT_TIMEOUT_MUST_BE_ZERO = 55
+cdef enum: DEBIT_ACCOUNT_FROZEN = 56
+cdef enum: CREDIT_ACCOUNT_FROZEN = 57
+cdef enum: DEBIT_ACCOUNT_ALREADY_CLOSED = 58
+cdef enum: CREDIT_ACCOUNT_ALREADY_CLOSED = 59
+cdef enum: OVERFLOWS_DEBITS_PENDING = 60
+cdef enum: OVERFLOWS_CREDITS_PENDING = 61
+cdef enum: OVERFLOWS_DEBITS_POSTED = 62
+cdef enum: OVERFLOWS_CREDITS_POSTED = 63
+cdef enum: OVERFLOWS_DEBITS = 64
+cdef enum: OVERFLOWS_CREDITS = 65
+cdef enum: OVERFLOWS_TIMEOUT = 66
+cdef enum: EXCEEDS_CREDITS = 67
+cdef enum: EXCEEDS_DEBITS = 68
+cdef enum: EXISTS_WITH_DIFFERENT_METADATA = 69
+cdef enum: METADATA_INVALID = 70
+cdef enum: MAKER_ONLY_TRANSFER_MUST_BE_PENDING = 71
+cdef enum: TARGET_NOT_PERMITTED = 72
+cdef enum: ID_BELONGS_TO_A_TRANSFER = 73
+cdef enum: EXISTS_WITH_DIFFERENT_LEGS = 74
+cdef enum: EXISTS_WITH_DIFFERENT_CONDITIONS = 75
+cdef enum: LEGS_INVALID = 76
+cdef enum: LEG_ID_TAKEN = 77
+cdef enum: REVERSED_TRANSACTION_NOT_FOUND = 78
+cdef enum: CONDITION_INVALID = 79
+cdef enum: CONDITION_ACCOUNT_NOT_FOUND = 80
+cdef enum: CONDITION_NOT_MET = 81
+cdef enum: EXISTS_WITH_DIFFERENT_VALUE_DATE = 82
+cdef enum: VALUE_DATE_OUT_OF_RANGE = 83
+cdef enum: PERIOD_CLOSED = 84
+cdef enum: TOTAL_BELOW_CAPTURED = 85
+cdef enum: ACCOUNT_NOT_EMPTY = 86
+
+# ledger/row.py
+cdef enum: FIRST_VERSION = 1
+cdef enum: PENDING = 2
+cdef enum: POST = 4
+cdef enum: VOID = 8
+cdef enum: REVERSAL = 512
+cdef enum: FORCED = 2048
+cdef enum: KEEP_REST = 4096
+cdef enum: ADJUST = 8192
+cdef enum: NOTE = 16384
+cdef enum: EXPIRY = 32768
+cdef enum: NO_LINK = -1
+cdef enum: CARD_FLAGS = 79872
+
+# ledger/system_rows.py
+cdef enum: SUCCESSOR = 4098
+cdef enum: TRANSACTION = 5
+
+# ledger/command_codec.py
+cdef enum: HAS_METADATA = 16777216
+cdef enum: HAS_VALUE_DATE = 33554432
+
+# ledger/internal_accounts.py
+cdef enum: FILE_HASH_LENGTH = 32
+cdef const char *SYSTEM_PREFIX = b'raftpay '
+
+# ledger/rules/transfer_validation.py
+cdef enum: BALANCING_DEBIT = 16
+cdef enum: BALANCING_CREDIT = 32
+cdef enum: BALANCING = 48
+cdef enum: HAS_TARGET = 8716
+
+# ledger/tables/accounts.py
+cdef enum: LIMITS_DEBITS = 2
+cdef enum: LIMITS_CREDITS = 4
+cdef enum: FROZEN = 32
+cdef enum: CLOSED = 64
+
+# ledger/tables/account_histories.py
+cdef enum: CHECKPOINT_ROWS = 32
+
+# ledger/tables/holds.py
+cdef enum: NANOSECONDS = 1000000000
+cdef enum: PENDING_OPEN = 0
+cdef enum: POSTED = 1
+cdef enum: VOIDED = 2
+cdef enum: EXPIRED = 3
+
+# ledger/tables/ledger_tables.py
+cdef enum: CLOSING_DEBIT = 64
+cdef enum: CLOSING_CREDIT = 128
+cdef enum: CLOSING = 192
+cdef enum: IMPORTED = 256
