@@ -152,6 +152,7 @@ def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None)
 
     Returns the offset after the blocks. Raises ValueError if the page is too short or corrupt.
     """
+    assert len(cells)
     cdef bytes padded = page + bytes(BLOCK_BYTES_MAX + CHECKED_BYTES)
     cdef const uint8_t *data = <const uint8_t *>PyBytes_AS_STRING(padded)
     cdef const uint8_t *widths
@@ -239,7 +240,8 @@ def replay(
     """Compute the eight balances after each row into `after`, like `replay` in history/columns.py."""
     cdef Py_ssize_t rows = len(flags), accounts = len(starts) - 1, account, place, row, side
     assert len(amounts) == len(target_amounts) == after.shape[1] == rows and len(entries) == 2 * rows
-    assert balances.shape[1] == accounts and starts[accounts] == 2 * rows
+    assert balances.shape[0] == 4 and after.shape[0] == 8
+    assert balances.shape[1] == accounts and starts[0] == 0 and starts[accounts] == 2 * rows
     # Find the account of each entry first. The output can then be written row by row, which is several times faster.
     cdef bytearray memory = bytearray(2 * rows * sizeof(uint32_t))
     cdef uint32_t *owners = <uint32_t *>PyByteArray_AS_STRING(memory)
@@ -247,7 +249,9 @@ def replay(
     cdef uint64 pending, posted
     with nogil:
         for account in range(accounts):
+            assert starts[account] <= starts[account + 1] <= 2 * rows
             for place in range(starts[account], starts[account + 1]):
+                assert entries[place] < 2 * rows
                 owners[entries[place]] = <uint32_t>account
         for row in range(rows):
             pending = amounts[row] if flags[row] & PENDING else 0

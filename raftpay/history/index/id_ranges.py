@@ -17,8 +17,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from raftpay import native
-from raftpay.history.index.keys import UUID_LENGTH, UUID_VERSION_PLACE, PackedKeys, bounds_of, family_of
+from raftpay.history.index.keys import UUID_LENGTH, UUID_VERSION_PLACE, PackedKeys, family_of, id_bounds
 
 # A family has ranges for at most this many prefixes. All its other ids share one more range.
 PREFIXES_MAX: Final = 16
@@ -47,8 +46,7 @@ def prefix_of(id_: bytes) -> bytes:
 def ranges_of(ids: PackedKeys) -> list[IdRange]:
     """Return sorted ranges that cover all ids which are not empty."""
     found: list[IdRange] = []
-    bounds = (native.sealing.bounds_of if native.IS_COMPILED else bounds_of)(ids.data, ids.ends)
-    for family, (least, greatest) in bounds.items():
+    for family, (least, greatest) in id_bounds(ids).items():
         if prefix_of(least) == prefix_of(greatest):
             found.append((family, least, greatest))
         else:

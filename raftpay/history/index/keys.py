@@ -134,6 +134,11 @@ def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
     return widest({family_of(id_): (id_, id_)} for id_ in ids)
 
 
+def id_bounds(ids: PackedKeys) -> Bounds:
+    found = native.sealing.bounds_of(ids.data, ids.ends) if native.IS_COMPILED else None
+    return bounds_of(ids.data, ids.ends) if found is None else found
+
+
 def widest(all_bounds: Iterable[Bounds]) -> Bounds:
     """Merge several sets of id ranges into one that covers them all, with one range for each kind of id."""
     found: Bounds = {}
@@ -156,7 +161,8 @@ def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds:
 
 
 def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) -> "array[int]":
-    return (native.sealing.within if native.IS_COMPILED else within)(ids.data, ids.ends, places, bounds)
+    found = native.sealing.within(ids.data, ids.ends, places, bounds) if native.IS_COMPILED else None
+    return within(ids.data, ids.ends, places, bounds) if found is None else found
 
 
 # ---- Extracting the keys of a segment
@@ -186,7 +192,7 @@ def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries
     parts = [(_array(hasher.of(KeyKind.ID, ids))[named], named), *_other_keys(hasher, segment)]
     hashes = np.concatenate([part[0] for part in parts])
     offsets = np.concatenate([part[1] for part in parts]).astype(np.uint32)
-    return _sorted(hashes, offsets), (native.sealing.bounds_of if native.IS_COMPILED else bounds_of)(ids.data, ids.ends)
+    return _sorted(hashes, offsets), id_bounds(ids)
 
 
 def _other_keys(hasher: KeyHasher, segment: SegmentColumns) -> Iterable[tuple[Fingerprints, Ints]]:

@@ -134,7 +134,11 @@ class PagedFile:
             self._read_cache.before_waiting()
         numbers: list[int] = []
         cuts: list[slice] = []
+        file_bytes = self._file.size()
         for size, offset in spans:
+            # Sizes and offsets may themselves have been read from the file.
+            if size < 0 or offset < 0 or (size and offset + size > file_bytes):
+                raise PageDamagedError(self._file.name, max(0, offset) // CONTENT_BYTES)
             start = len(numbers) * CONTENT_BYTES + offset % CONTENT_BYTES
             cuts.append(slice(start, start + size))
             if size:

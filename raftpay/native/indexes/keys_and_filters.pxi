@@ -43,6 +43,9 @@ cdef enum:
     GAP_BYTES_MAX = 6144
     SPAN_BYTES_MAX = 32768
 
+# No file is this large, and sums of offsets and sizes below it cannot overflow.
+cdef int64 FILE_BYTES_MAX = 1LL << 48
+
 
 def fingerprints(bytes data not None, array starts, array ends not None, tuple key not None):
     """Return a keyed 64-bit hash of each text, like `fingerprints` in history/index/keys.py."""
@@ -57,6 +60,8 @@ def fingerprints(bytes data not None, array starts, array ends not None, tuple k
     cdef Py_ssize_t place, at, size
     for place in range(len(ends)):
         at = start[place] if start != NULL else end[place - 1] if place else 0
+        if not 0 <= at <= end[place]:
+            raise ValueError("a text starts outside of the data")
         state, size = seed, end[place] - at
         while at + 8 <= end[place]:
             memcpy(&word, text + at, 8)
@@ -91,7 +96,10 @@ cdef inline int _order(const char *one, const char *other, Py_ssize_t size) noex
 
 
 def bounds_of(bytes data not None, array ends not None):
-    """Return the smallest and largest id of each family, like `bounds_of` in history/index/keys.py."""
+    """Return the smallest and largest id of each family, like `bounds_of` in history/index/keys.py.
+
+    Return None if a text is too long for an id, which leaves the work to Python.
+    """
     cdef const int64 *end = _ends_in(data, ends)
     cdef const char *least[ROW_ID_LENGTH_MAX + 1]
     cdef const char *greatest[ROW_ID_LENGTH_MAX + 1]
@@ -100,7 +108,8 @@ def bounds_of(bytes data not None, array ends not None):
     memset(least, 0, sizeof(least))
     for place in range(len(ends)):
         size = end[place] - (end[place - 1] if place else 0)
-        assert size <= ROW_ID_LENGTH_MAX
+        if size > ROW_ID_LENGTH_MAX:
+            return None
         if size:
             family = _family(text, size)
             if least[family] == NULL:
@@ -119,7 +128,10 @@ def bounds_of(bytes data not None, array ends not None):
 
 
 def within(bytes data not None, array ends not None, array places, dict bounds not None):
-    """Return the indexes of the ids that lie within `bounds`, like `within` in history/index/keys.py."""
+    """Return the indexes of the ids that lie within `bounds`, like `within` in history/index/keys.py.
+
+    `bounds` comes from a file. Return None if it is not what `bounds_of` makes of ids, which leaves the work to Python.
+    """
     cdef const int64 *end = _ends_in(data, ends)
     cdef const int64 *wanted = NULL
     cdef const char *least[ROW_ID_LENGTH_MAX + 1]
@@ -130,8 +142,10 @@ def within(bytes data not None, array ends not None, array places, dict bounds n
     if places is not None:
         wanted, count = _cells(places), len(places)
     memset(least, 0, sizeof(least))
-    for family, (low, high) in bounds.items():
-        assert 0 <= family <= ROW_ID_LENGTH_MAX and len(low) == len(high) == (family or UUID_LENGTH)
+    for listed, (low, high) in bounds.items():
+        if not (0 <= listed <= ROW_ID_LENGTH_MAX and len(low) == len(high) == (listed or UUID_LENGTH)):
+            return None
+        family = listed
         least[family], greatest[family] = low, high
     cdef array found = clone(_PLACES, count, zero=False)
     for at in range(count):
@@ -277,6 +291,12 @@ def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wai
     """Read `size` bytes at each offset. Return None if a read fails, or would block and `may_wait` is false."""
     cdef const int64 *offset = _cells(offsets)
     cdef Py_ssize_t place, count = len(offsets)
+    if not 0 <= size <= FILE_BYTES_MAX // max(count, 1):
+        return None
+    for place in range(count):
+        # To preadv2, the offset -1 would mean the file's current position.
+        if not 0 <= offset[place] <= FILE_BYTES_MAX:
+            return None
     cdef bytes data = PyBytes_FromStringAndSize(NULL, count * size)
     cdef bytearray memory = bytearray(count)
     cdef char *to = PyBytes_AS_STRING(data)

@@ -10,9 +10,17 @@ cdef inline const int64 *_cells(array column) except NULL:
     return column.data.as_longlongs if len(column) else &_NO_CELL
 
 
-cdef inline const int64 *_ends_in(bytes data, array ends) except NULL:
+cdef const int64 *_ends_in(bytes data, array ends) except NULL:
+    """Return the cells of `ends`. Raises ValueError unless they ascend and lie within the data."""
     cdef const int64 *found = _cells(ends)
-    assert not len(ends) or found[len(ends) - 1] <= len(data)
+    cdef int64 previous = 0
+    cdef Py_ssize_t place
+    cdef bint descends = False
+    for place in range(len(ends)):
+        descends |= found[place] < previous
+        previous = found[place]
+    if descends or previous > len(data):
+        raise ValueError("a text ends outside of the data")
     return found
 
 

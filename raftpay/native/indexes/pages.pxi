@@ -9,6 +9,8 @@ from crc32c import crc32c
 
 cdef enum:
     PAGE_WORDS = PAGE_BYTES // 8
+    # A longer piece is left to Python, which compares its size with the file's before it reads anything.
+    PIECE_BYTES_MAX = 1 << 20
 
 cdef struct Source:
     int descriptor
@@ -70,8 +72,10 @@ def pieces(int descriptor, uint32_t first_crc, list spans not None, bint may_wai
     """Read each (size, offset) span of a paged file's content, like PagedFile.pieces in history/index/pages.py."""
     cdef int64 size, offset, number, done, part
     cdef list numbers = [], found = []
-    for size, offset in spans:
-        assert size >= 0 and offset >= 0
+    for wanted_size, wanted_offset in spans:
+        if not (0 <= wanted_size <= PIECE_BYTES_MAX and 0 <= wanted_offset <= FILE_BYTES_MAX):
+            return None
+        size, offset = wanted_size, wanted_offset
         for number in range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1 if size else 0):
             numbers.append(number * PAGE_BYTES)
     cdef bytes piece, data = gather(descriptor, array("q", numbers), PAGE_BYTES, may_wait)

@@ -73,7 +73,7 @@ cdef class Output:
             if data[at] == b"\\":
                 return False
             quotes += data[at] == b'"'
-        if quotes % 4:
+        if quotes % 4 or quotes // 4 > 0xFFFF:
             return False
         if quotes < 4 * 16:
             self._tagged(0x80 + quotes // 4, 0, 0)

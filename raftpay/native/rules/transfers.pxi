@@ -113,10 +113,15 @@ cdef class TransferRules(Tables):
         return bool(self._prefetched) and self._find_prefetched(id_, row)
 
     cdef bint _find_prefetched(self, Extent id_, Row *row) except -1:
-        """Read a row that was loaded from disk for this command. Its texts are valid until `_release_texts`."""
+        """Read a row that was loaded from disk for this command. Its texts are valid until `_release_texts`.
+
+        Its accounts become indexes into their columns, so this raises IndexError for one that the ledger lacks.
+        """
         found = self._prefetched.get(self._command.text(id_))
         if found is None:
             return False
+        if not (0 <= found.debit < self._names._count and 0 <= found.credit < self._names._count):
+            raise IndexError(f"row {found.row} names an unknown account")
         row.row, row.link, row.debit, row.credit = found.row, found.link, found.debit, found.credit
         row.amount, row.target_amount, row.hold_total = found.amount, found.target_amount, found.hold_total
         row.timestamp, row.timeout_s, row.expires_at = found.timestamp, found.timeout_s, found.expires_at

@@ -1,0 +1,198 @@
+"""Compiled code that is given truncated or changed input declines it, or fails as the Python code does."""
+
+from array import array
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import date
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from raftpay import native
+from raftpay.history.index import keys
+from raftpay.history.index.pages import CONTENT_BYTES, PageDamagedError, PagedContent, PagedFile
+from raftpay.ledger import Account, Command, Condition, CreateAccounts, CreateTransfers, Ledger, Transaction, Transfer
+from raftpay.ledger.command_codec import decode_command, read_command
+from raftpay.ledger.row import NO_LINK, PENDING, POST, REVERSAL, LedgerRow
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.types import COMMAND_VERSION, CreateTransactions
+from raftpay.storage.disk import RealDisk
+from tests.ledger.table_contents import contents
+
+pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compiled ledger, and so a C compiler")
+
+TIME = 10**18
+# As a msgpack header, these announce the longest texts, arrays, maps and numbers, or nothing at all.
+ODD_BYTES = b"\x00\x7f\x8f\x90\x9f\xa0\xbf\xc0\xcf\xd3\xd9\xdb\xdd\xdf\xff"
+LEG = Transfer("", "a", "b", 300, metadata={"é": 'a"'})
+REQUESTS = {
+    "accounts": CreateAccounts([Account("c", "EUR", reference="ü", metadata={"k": "v"})]),
+    "transfers": CreateTransfers(
+        [
+            Transfer("t", "a", "b", 2**40, reference="ü", metadata={"k": "v"}, value_date=date(2001, 2, 3)),
+            Transfer("u", "", "", None, flags=POST, target_id="hold"),
+        ],
+        "me",
+    ),
+    "transactions": CreateTransactions(
+        [Transaction("x", [LEG], [Condition("a", -900, None, True)], {"k": "v"}), Transaction("y", reverses="x")]
+    ),
+}
+
+
+def damaged(whole: bytes) -> Iterator[bytes]:
+    """Each truncation, and each change of one byte to a neighbouring value or to one of ODD_BYTES."""
+    for at, byte in enumerate(whole):
+        yield whole[:at]
+        for other in sorted({*ODD_BYTES, (byte + 1) % 256, (byte - 1) % 256}):
+            yield whole[:at] + bytes([other]) + whole[at + 1 :]
+
+
+def logged(command: Command) -> bytes:
+    return bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
+
+
+def a_ledger() -> Ledger:
+    ledger = Ledger()
+    ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")])]))
+    ledger.apply(Command(10, [CreateTransfers([Transfer("hold", "a", "b", 7, flags=PENDING)])]))
+    return ledger
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_a_damaged_log_entry_is_refused_or_applied_as_in_python(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    head = logged(Command(TIME, []))[:-1]
+    applied = refused = 0
+    for requests in damaged(msgspec.msgpack.encode([REQUESTS[kind]])):
+        payload = head + requests
+        try:
+            decoded = decode_command(payload)
+        except ValueError:
+            with pytest.raises(ValueError):  # noqa: PT011  (any of msgspec's)
+                read_command(payload)
+            refused += 1
+            continue
+        with monkeypatch.context() as patch:
+            patch.setattr(native, "IS_COMPILED", False)
+            python = a_ledger()
+            expected = python.apply(decoded), python.state_digest()
+        compiled = a_ledger()
+
+        assert (compiled.apply(read_command(payload)), compiled.state_digest()) == expected, payload
+        applied += 1
+    assert min(applied, refused) > 50
+
+
+@pytest.mark.medium
+def test_a_damaged_snapshot_is_refused_or_loaded_as_in_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    def outcome(data: bytes) -> object:
+        ledger = Ledger()
+        try:
+            ledger.load([data])()
+        except ValueError:
+            return None
+        return contents(ledger._tables) | {"transfers.rows": dict(ledger._tables.transfers.rows)}
+
+    source = a_ledger()
+    source.apply(Command(TIME, [REQUESTS["transactions"], REQUESTS["transfers"]]))
+    whole = b"".join(source.snapshot().chunks())
+    cuts = [whole[:at] for at in range(len(whole))]
+    flips = [whole[:at] + bytes([byte ^ bit]) + whole[at + 1 :] for at, byte in enumerate(whole) for bit in (1, 128)]
+    with monkeypatch.context() as patch:
+        patch.setattr(native, "IS_COMPILED", False)
+        expected = [*map(outcome, [whole, *cuts, *flips])]
+
+    assert expected[0] is not None
+    assert outcome(whole) == expected[0]
+    # Compiled code also refuses a few impossible rows that Python loads, such as one that is a post and an expiry.
+    for data, in_python in zip([*cuts, *flips], expected[1:], strict=True):
+        assert outcome(data) in (None, in_python)
+
+
+@pytest.mark.parametrize(("debit", "credit"), [(2, 0), (0, 2), (-3, 0), (0, 2**31 - 1)])
+def test_a_row_from_disk_with_an_unknown_account_is_not_reversed(debit: int, credit: int) -> None:
+    ledger, refund = a_ledger(), Transfer("refund", "", "", 0, flags=REVERSAL, target_id="old")
+    command = read_command(logged(Command(TIME, [CreateTransfers([refund])])))
+    run_slices(ledger.prepare(command))
+    ledger._tables.transfers.prefetched["old"] = LedgerRow(0, "old", debit, credit, 5, 1, 0, 0, "", NO_LINK, "", 0, 0)
+
+    with pytest.raises(IndexError, match="unknown account"):
+        ledger.apply(command)
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+@pytest.mark.parametrize(
+    "span", [(-1, 8), (8, -1), (1, 3 * CONTENT_BYTES), (2**32, 0), (CONTENT_BYTES, 2**63 - 2), (8, 2**64)]
+)
+def test_a_piece_outside_its_file_is_damage(
+    span: tuple[int, int], is_compiled: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
+    (tmp_path / "file").write_bytes(b"".join(PagedContent(b"x" * 2 * CONTENT_BYTES)))
+    file = RealDisk(tmp_path).open("file")
+    pages = PagedFile(file)
+    try:
+        assert pages.pieces([(2, CONTENT_BYTES - 1)]) == [b"xx"]
+        with pytest.raises(PageDamagedError):
+            pages.pieces([(1, 0), span])
+    finally:
+        file.close()
+
+
+@pytest.mark.parametrize(("offsets", "size"), [([-1], 1), ([0], -1), ([0, 0, 0, 0], 2**62), ([2**63 - 1] * 2, 8)])
+def test_impossible_offsets_and_sizes_are_not_gathered(offsets: list[int], size: int, tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(bytes(100))
+    with (tmp_path / "file").open("rb") as file:
+        assert native.sealing.gather(file.fileno(), array("q", offsets), size, True) is None
+
+
+@pytest.mark.parametrize("ends", [[9, 4], [-1, 4], [3, 2, 4], [2, 5]])
+def test_texts_that_end_outside_their_data_are_refused(ends: list[int]) -> None:
+    data, cells = b"abcd", array("q", ends)
+    for read in (
+        lambda: native.sealing.fingerprints(data, None, cells, (1, 3, 0)),
+        lambda: native.sealing.pairs(data, cells),
+        lambda: native.sealing.bounds_of(data, cells),
+        lambda: native.sealing.within(data, cells, None, {}),
+        lambda: native.searching.search_entries(0, data, b"", cells, array("q")),
+        lambda: native.TextColumn().extend_utf8(data, cells),
+    ):
+        with pytest.raises(ValueError, match="outside of the data"):
+            read()
+
+
+@pytest.mark.parametrize("start", [-1, 5])
+def test_a_text_that_starts_outside_its_data_is_refused(start: int) -> None:
+    with pytest.raises(ValueError, match="outside of the data"):
+        native.sealing.fingerprints(b"abcd", array("q", [start]), array("q", [4]), (1, 3, 0))
+
+
+@pytest.mark.parametrize(
+    "odd", [{2: (b"", b"zzz")}, {-1: (b"", b"")}, {200: (b"a" * 200, b"z" * 200)}, {2**64 - 1: (b"", b"")}]
+)
+def test_odd_bounds_and_overlong_ids_give_what_python_gives(odd: keys.Bounds) -> None:
+    ids, bounds = keys.PackedKeys.of(["b", "bb", "b" * 200]), {1: (b"a", b"c"), **odd}
+
+    assert keys.places_within(ids, None, bounds) == keys.within(ids.data, ids.ends, None, bounds)
+    assert keys.id_bounds(ids) == keys.bounds_of(ids.data, ids.ends)
+
+
+def test_damaged_deltas_fill_only_their_cells_and_end_within_their_page() -> None:
+    numbers = np.arange(140, dtype=np.int64) ** 2
+    for page in damaged(bytes(native.sealing.packed_deltas(numbers))):
+        cells = np.full(len(numbers) + 40, -7, np.int64)
+        with suppress(ValueError):
+            assert native.sealing.unpack_deltas(page, 0, cells[: len(numbers)]) <= len(page)
+        assert (cells[len(numbers) :] == -7).all()
+
+
+@pytest.mark.parametrize(("entries", "starts"), [([0, 2], [0, 1, 2]), ([0, 1], [0, 3, 2]), ([0, 1], [-1, 1, 2])])
+def test_moves_outside_their_segment_are_not_replayed(entries: list[int], starts: list[int]) -> None:
+    moves, amounts = (np.array(entries, np.uint32), np.array(starts, np.int64)), np.ones(1, np.int64)
+    balances, after = np.zeros((4, 2), np.int64), np.zeros((8, 1), np.int64)
+
+    with pytest.raises(AssertionError):
+        native.sealing.replay(*moves, np.zeros(1, np.uint16), amounts, amounts, balances, after)
