@@ -15,6 +15,8 @@ from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.results import NO_REFUSAL, Refusal
 from raftpay.ledger.row import (
     EXPIRY,
+    FORCED,
+    KEEP_REST,
     KINDS,
     NO_LINK,
     NOTE,
@@ -36,7 +38,7 @@ from raftpay.ledger.system_rows import (
     next_successor_id,
 )
 from raftpay.ledger.tables.account_histories import AccountHistories
-from raftpay.ledger.tables.accounts import CLOSED, Accounts
+from raftpay.ledger.tables.accounts import CLOSED, LIMITS_CREDITS, LIMITS_DEBITS, Accounts
 from raftpay.ledger.tables.holds import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable, deadline, status_after
 from raftpay.ledger.tables.row_store import RowStore
 from raftpay.ledger.tables.settings import SettingsTable
@@ -46,6 +48,8 @@ CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
 CLOSING_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT)
 IMPORTED: Final = int(TransferFlag.IMPORTED)
 CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
+# A row with one of these flags may leave an account beyond its limit: it is forced, or ends or continues a hold.
+UNLIMITED: Final = FORCED | POST | VOID | EXPIRY | KEEP_REST
 _USES_CARDS: Final = "ledger/cards"
 _VERSION_MIN: Final = "ledger/version_min"
 
@@ -197,18 +201,22 @@ class LedgerTables:
         block = transfers.open
         row = block.first + len(block.ids)
         link, target_id, target_amount = NO_LINK, "", 0
+        assert debit != credit
+        assert amount >= 0
         accounts.save(debit)
         accounts.save(credit)
         if flags & KINDS:
             if target is not None and not flags & PENDING:
+                _assert_fits_target(target, flags, debit, credit, amount)
                 target_id, target_amount = target.id, target.amount
             link = self._note_kind(row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target)
             self._move(debit, credit, balance_change(flags, amount, target_amount))
             if step := _change_in_empty_holds(flags, amount, target_amount):
                 self.pendings.count_empty_hold(debit, credit, step)
         else:
-            accounts.debits_posted[debit] += amount
-            accounts.credits_posted[credit] += amount
+            self._move(debit, credit, (0, amount))
+        if amount and not flags & UNLIMITED:
+            self._assert_within_limits(debit, credit)
         self._note_row(row, event.id, flags, timestamp)
         block.ids.append(event.id)
         block.references.append(event.reference)
@@ -298,6 +306,7 @@ class LedgerTables:
             transfers.open.pending_rows.append(row)
             return self.pendings.open(expires_at)
         assert target is not None
+        assert target.row < row
         if flags & REVERSAL:
             transfers.reversed_amounts.add(target.row, amount)
             transfers.count_reversed_refund(target, amount)
@@ -307,12 +316,26 @@ class LedgerTables:
         return target.row
 
     def _move(self, debit: int, credit: int, change: tuple[int, int]) -> None:
+        """Add the same change to the debits of one account and to the credits of the other."""
         pending, posted = change
         accounts = self.accounts
         accounts.debits_pending[debit] += pending
         accounts.credits_pending[credit] += pending
         accounts.debits_posted[debit] += posted
         accounts.credits_posted[credit] += posted
+        assert accounts.debits_pending[debit] >= 0
+        assert accounts.credits_pending[credit] >= 0
+        assert accounts.debits_posted[debit] >= 0
+        assert accounts.credits_posted[credit] >= 0
+
+    def _assert_within_limits(self, debit: int, credit: int) -> None:
+        accounts = self.accounts
+        if accounts.guards[debit] & LIMITS_DEBITS:
+            debits = accounts.debits_pending[debit] + accounts.debits_posted[debit]
+            assert debits <= accounts.credits_posted[debit] + accounts.limits[debit]
+        if accounts.guards[credit] & LIMITS_CREDITS:
+            credits = accounts.credits_pending[credit] + accounts.credits_posted[credit]
+            assert credits <= accounts.debits_posted[credit]
 
     def _set_closed(self, flags: int, debit: int, credit: int, *, is_closed: bool) -> None:
         """Close or reopen the accounts that the CLOSING_DEBIT and CLOSING_CREDIT bits in `flags` select."""
@@ -383,6 +406,20 @@ class LedgerTables:
         self.enter(
             _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
         )
+
+
+def _assert_fits_target(target: LedgerRow, flags: int, debit: int, credit: int, amount: int) -> None:
+    """Assert that a reversal, post, void or expiry moves the money of the transfer that it targets."""
+    if flags & REVERSAL:
+        assert not target.flags & (PENDING | VOID)
+        assert (debit, credit) == (target.credit, target.debit)
+        return
+    assert target.flags & PENDING
+    assert (debit, credit) == (target.debit, target.credit)
+    if flags & POST:
+        assert amount <= target.amount or flags & FORCED
+    else:
+        assert amount == target.amount
 
 
 def _change_in_empty_holds(flags: int, amount: int, reserved: int) -> int:

@@ -46,6 +46,32 @@ cdef inline int64 _posted_change(int flags, int64 amount) noexcept:
     return 0 if flags & (PENDING | VOID | EXPIRY) else amount
 
 
+cdef int _assert_fits_target(Row *target, Row *row) except -1:
+    """Assert that a reversal, post, void or expiry moves the money of the transfer that it targets."""
+    if row.flags & REVERSAL:
+        assert not target.flags & (PENDING | VOID)
+        assert row.debit == target.credit and row.credit == target.debit
+        return 0
+    assert target.flags & PENDING
+    assert row.debit == target.debit and row.credit == target.credit
+    if row.flags & POST:
+        assert row.amount <= target.amount or row.flags & FORCED
+    else:
+        assert row.amount == target.amount
+    return 0
+
+
+cdef inline int _assert_within_limits(Balances *of, int32_t debit, int32_t credit) except -1:
+    cdef wide debits, credits
+    if of.guards[debit] & LIMITS_DEBITS:
+        debits = <wide>of.debits_pending[debit] + of.debits_posted[debit]
+        assert debits <= <wide>of.credits_posted[debit] + of.limits[debit]
+    if of.guards[credit] & LIMITS_CREDITS:
+        credits = <wide>of.credits_pending[credit] + of.credits_posted[credit]
+        assert credits <= of.debits_posted[credit]
+    return 0
+
+
 @cython.final
 cdef class TypedRows:
     """Gives compiled code typed access to the columns of a block, or of a part of the retained holds.
@@ -391,6 +417,8 @@ cdef class Tables:
 
         This fills in the row's number, its link, and its target's id and amount.
         """
+        assert row.debit != row.credit
+        assert row.amount >= 0
         self._saver.save(&self._of, row.debit)
         self._saver.save(&self._of, row.credit)
         row.row = self._open.first + self._open.count()
@@ -404,6 +432,8 @@ cdef class Tables:
                 self._deadlines.add(_expiry_of(row), row.link)
             self._set_closed(row, True)
         elif target != NULL:
+            _assert_fits_target(target, row)
+            assert target.row < row.row
             row.link, row.target_amount, row.target_id = target.row, target.amount, target.id
             if row.flags & REVERSAL:
                 self._reversed.add(target.row, row.amount)
@@ -416,6 +446,8 @@ cdef class Tables:
             self._last_timestamp = row.timestamp
             self._rows.put(fingerprint, row.row)
         self._move(row, 1)
+        if row.amount and not row.flags & UNLIMITED:
+            _assert_within_limits(&self._of, row.debit, row.credit)
         self._count_empty_hold(row, 1)
         self._open.append(row)
         self._histories.append(row.debit, row.row, self._base)
@@ -501,14 +533,20 @@ cdef class Tables:
             self._pendings.count_empty_hold(row.debit, row.credit, -sign)
         return 0
 
-    cdef inline void _move(self, Row *row, int64 sign) noexcept:
+    cdef inline int _move(self, Row *row, int64 sign) except -1:
+        """Add the same change to the debits of one account and to the credits of the other."""
         cdef int64 pending = sign * _pending_change(row.flags, row.amount, row.target_amount)
         cdef int64 posted = sign * _posted_change(row.flags, row.amount)
         self._of.debits_pending[row.debit] += pending
         self._of.credits_pending[row.credit] += pending
         self._of.debits_posted[row.debit] += posted
         self._of.credits_posted[row.credit] += posted
+        assert self._of.debits_pending[row.debit] >= 0
+        assert self._of.credits_pending[row.credit] >= 0
+        assert self._of.debits_posted[row.debit] >= 0
+        assert self._of.credits_posted[row.credit] >= 0
         self._volume += sign * row.amount
+        return 0
 
     cdef inline int _set_status(self, Row *pending, uint8_t status) except -1:
         """End an open hold with this status, or reopen an ended hold if the status is PENDING_OPEN."""
