@@ -165,3 +165,4 @@ cdef enum: CLOSING_DEBIT = 64
 cdef enum: CLOSING_CREDIT = 128
 cdef enum: CLOSING = 192
 cdef enum: IMPORTED = 256
+cdef enum: UNLIMITED = 38924
