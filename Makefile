@@ -138,7 +138,7 @@ fuzz-http: .venv .venv/dev
 # The compiled ledger with every memory access checked, and with few fingerprints, so that many ids share one.
 sanitize: .venv .venv/test
 	rm -rf .venv-sanitize && mkdir .venv-sanitize
-	cp -r raftpay tests pyproject.toml hatch_build.py .venv-sanitize && rm -f .venv-sanitize/raftpay/native/*.so
+	cp -r raftpay raftpay_lab tests pyproject.toml hatch_build.py .venv-sanitize && rm -f .venv-sanitize/raftpay/native/*.so
 	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
 	cd .venv-sanitize && export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc && \

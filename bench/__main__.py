@@ -21,11 +21,11 @@ from bench.beside import BESIDE, measure_beside
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.failover import measure_gaps
 from raftpay.client import Client
-from raftpay.lab.bench.loads import LOADS, BenchPayers, Load, TransferSource
-from raftpay.lab.bench.results import CallRecorder
-from raftpay.lab.charts.timeline import percentile
-from raftpay.lab.drills.load import CallSchedule, LoadTarget, run_load
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.bench.loads import LOADS, BenchPayers, Load, TransferSource
+from raftpay_lab.bench.results import CallRecorder
+from raftpay_lab.charts.timeline import percentile
+from raftpay_lab.drills.load import CallSchedule, LoadTarget, run_load
 
 FSYNCS = 300
 # For each second of a row, so that it measures client and cluster, not the making of transfers.

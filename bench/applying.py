@@ -21,8 +21,6 @@ from bench.shapes import SHAPES, headline
 from raftpay import native
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
-from raftpay.lab.bench import shapes
-from raftpay.lab.bench.accounts import CURRENCY, SHAPE_ACCOUNTS, account_id
 from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.replica.state_machine import LedgerStateMachine
@@ -30,6 +28,8 @@ from raftpay.server.process import tune_allocator
 from raftpay.server.requests import build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
+from raftpay_lab.bench import shapes
+from raftpay_lab.bench.accounts import CURRENCY, SHAPE_ACCOUNTS, account_id
 
 MILLION = 1_000_000
 ROWS_MAX = 10

@@ -5,9 +5,9 @@ from multiprocessing.connection import Connection
 from typing import Final
 
 from bench.cluster import ACCOUNTS
-from raftpay.lab.bench.loads import LOADS, PAYERS, BenchPayers, Load
-from raftpay.lab.bench.results import CallRecorder
-from raftpay.lab.drills.load import LoadTarget, run_load
+from raftpay_lab.bench.loads import LOADS, PAYERS, BenchPayers, Load
+from raftpay_lab.bench.results import CallRecorder
+from raftpay_lab.drills.load import LoadTarget, run_load
 
 # The small ones, with their calls per second.
 BESIDE: Final = {

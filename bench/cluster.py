@@ -1,4 +1,4 @@
-"""A new cluster on this machine, with the accounts between which the loads of raftpay.lab.bench pay."""
+"""A new cluster on this machine, with the accounts between which the loads of raftpay_lab.bench pay."""
 
 import os
 import time
@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
-from raftpay.lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
-from raftpay.lab.drills.load import LoadTarget, run_load
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
+from raftpay_lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
+from raftpay_lab.drills.load import LoadTarget, run_load
 
 ACCOUNTS = 10_000
 # Nodes that together use less of a core have finished sealing and taking snapshots.

@@ -29,9 +29,6 @@ from raftpay.backup.upload import put_snapshot
 from raftpay.client import Client
 from raftpay.config import load, render_local
 from raftpay.failover.restore import restore
-from raftpay.lab.bench.loads import BenchPayers, Load
-from raftpay.lab.bench.results import CallRecorder
-from raftpay.lab.drills.load import run_load
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -45,6 +42,9 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Entry
 from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotStore
+from raftpay_lab.bench.loads import BenchPayers, Load
+from raftpay_lab.bench.results import CallRecorder
+from raftpay_lab.drills.load import run_load
 
 LOAD: Final = Load("shops", "batches of 100", payers=8, batch=100)
 RATE: Final = 20_000

@@ -15,14 +15,14 @@ from statistics import median
 from typing import Final
 
 from raftpay.config import CommitConfig, ScrubConfig
-from raftpay.lab.sim.client_history import ClientHistory
-from raftpay.lab.sim.clients import ClientProcess
-from raftpay.lab.sim.network import LinkProfile
-from raftpay.lab.sim.settings import CLUSTER, SimSettings, client_address
-from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Transfer
 from raftpay.replica.stored import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
+from raftpay_lab.sim.client_history import ClientHistory
+from raftpay_lab.sim.clients import ClientProcess
+from raftpay_lab.sim.network import LinkProfile
+from raftpay_lab.sim.settings import CLUSTER, SimSettings, client_address
+from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 
 NODES: Final = (3, 5)
 ROUND_TRIPS_MS: Final = (1, 10, 50)

@@ -5,10 +5,10 @@ import time
 from dataclasses import dataclass
 
 from raftpay.admin.check import check_ledgers
-from raftpay.lab.charts.timeline import TimeSpan, gap_around
-from raftpay.lab.drills.cluster_loss import nodes_of
-from raftpay.lab.drills.load import Payers
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.charts.timeline import TimeSpan, gap_around
+from raftpay_lab.drills.cluster_loss import nodes_of
+from raftpay_lab.drills.load import Payers
 
 LOAD_BEFORE_S = 1.0
 LOAD_AFTER_S = 2.0

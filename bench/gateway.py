@@ -20,12 +20,12 @@ import msgspec
 
 from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
 from raftpay import AsyncClient, Transfer
-from raftpay.lab.bench.accounts import account_id
-from raftpay.lab.drills.load import run_load
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay.wire.limits import raise_file_limit
+from raftpay_lab.bench.accounts import account_id
+from raftpay_lab.drills.load import run_load
 
 ROUNDS, TURN_S = 5, 1.0
 # Of the rates. Many short turns, because machines drift within seconds.

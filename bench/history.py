@@ -27,12 +27,12 @@ from bench.memory_limit import in_page_cache, leave_page_cache, limited
 from raftpay import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery
 from raftpay.admin.check import check_ledgers
 from raftpay.admin.node_rebuild import put_aside
-from raftpay.lab.bench.accounts import CURRENCY, account_id
-from raftpay.lab.drills.load import run_load
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 from raftpay.protocol.status import NodeStatus
+from raftpay_lab.bench.accounts import CURRENCY, account_id
+from raftpay_lab.drills.load import run_load
 
 MILLION = 1_000_000
 TURN = WindowSizes().segment_entries - 100

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 import numpy as np
 
 from raftpay import AsyncClient, Transfer, TransferFlag
-from raftpay.lab.bench.shapes import drawn_sides
 from raftpay.ledger.types import BATCH_EVENTS_MAX
+from raftpay_lab.bench.shapes import drawn_sides
 
 ACCOUNTS = 10_000
 KINDS = ("rising", "random")

@@ -27,9 +27,9 @@ from bench.cluster import ACCOUNTS, loaded_cluster
 from bench.gateway import _Http
 from raftpay import AsyncClient, Transfer, TransferFlag, new_id
 from raftpay.app.requests import transfer_of
-from raftpay.lab.bench.accounts import account_id
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
+from raftpay_lab.bench.accounts import account_id
 
 SECONDS, BATCH, CONNECTIONS = 5.0, 8000, 64
 # The receiver's delay in seconds, and the endpoint's keys.

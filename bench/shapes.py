@@ -32,14 +32,14 @@ import uvloop
 
 from bench.cluster import ACCOUNTS, loaded_cluster, nodes_s, wait_quiet
 from raftpay import AsyncClient, Client, Condition, Transaction, Transfer, TransferFlag
-from raftpay.lab.bench import shapes
-from raftpay.lab.bench.accounts import PREFIX
-from raftpay.lab.bench.loads import PAYERS, TransferSource
-from raftpay.lab.bench.shapes import OrderSource, Shape, ShapedBatch
-from raftpay.lab.drills.verification import wrong_results
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 from raftpay.protocol import Role
+from raftpay_lab.bench import shapes
+from raftpay_lab.bench.accounts import PREFIX
+from raftpay_lab.bench.loads import PAYERS, TransferSource
+from raftpay_lab.bench.shapes import OrderSource, Shape, ShapedBatch
+from raftpay_lab.drills.verification import wrong_results
 
 DEADLINE_S: Final = 120.0
 PARTS: Final = ("batches", "features", "stays", "tasks", "holds", "deployed")

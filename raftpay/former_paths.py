@@ -18,7 +18,7 @@ from raftpay.former_pickles import PICKLED_MODULES, find_class
 FORMER_PATHS: Final = {
     "raftpay.gateway.views": "raftpay.app.views",
     "raftpay.operations": "raftpay.protocol",
-    "raftpay.ops.drills.standards": "raftpay.lab.drills.standards",
+    "raftpay.ops.drills.standards": "raftpay_lab.drills.standards",
     "raftpay.ops.local": "raftpay.local.cluster",
     "raftpay.ops.pay": "raftpay.payments.legacy_api",
     "raftpay.ops.ports": "raftpay.local.ports",

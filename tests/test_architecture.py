@@ -14,7 +14,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = {"raftpay": ROOT / "raftpay", "raftpay_cli": ROOT / "cli" / "raftpay_cli"}
+PACKAGES = {
+    "raftpay": ROOT / "raftpay",
+    "raftpay_lab": ROOT / "raftpay_lab",
+    "raftpay_cli": ROOT / "cli" / "raftpay_cli",
+}
 
 # The packages and top-level modules of each layer, lowest first. "raftpay" is the package's own __init__.py.
 LAYERS = [
@@ -32,7 +36,7 @@ LAYERS = [
     "analytics",
     "admin gateway relay raftpay",
     "local",
-    "lab testing",
+    "raftpay_lab testing",
     "raftpay_cli pytest_plugin",
 ]
 LAYER_OF = {package: number for number, packages in enumerate(LAYERS) for package in packages.split()}
@@ -61,10 +65,10 @@ LIBRARY_USERS = {
     "pyrage": {"backup"},
     "backports": {"zstd"},
     "obstore": {"backup"},
-    "crc32c": {"storage", "wire", "history", "lab"},
-    "duckdb": {"history", "analytics", "lab"},  # A drill reads an export as its users do.
-    "numpy": {"history", "analytics", "lab"},
-    "aiohttp": {"gateway", "relay", "lab"},  # A benchmark sends requests to a gateway.
+    "crc32c": {"storage", "wire", "history", "raftpay_lab"},
+    "duckdb": {"history", "analytics", "raftpay_lab"},  # A drill reads an export as its users do.
+    "numpy": {"history", "analytics", "raftpay_lab"},
+    "aiohttp": {"gateway", "relay", "raftpay_lab"},  # A benchmark sends requests to a gateway.
     "nats": {"relay"},
 }
 # The ledger must be deterministic, so it may not wait, read a clock or draw random numbers.
@@ -254,7 +258,7 @@ def test_no_modules_import_each_other_in_a_circle(modules: dict[str, Module]) ->
 def test_only_raft_and_the_simulator_know_the_engine_and_its_rules(modules: dict[str, Module]) -> None:
     rules = {"engine", "elections", "replication", "membership", "member_changes", "applier", "driver", "handover"}
     rules |= {"read_index", "release_gate", "cross_checks", "spares", "pysyncobj_state", "timing"}
-    outsiders = [module for module in modules.values() if module.package not in ("raft", "lab")]
+    outsiders = [module for module in modules.values() if module.package not in ("raft", "raftpay_lab")]
 
     importers = [
         module.path
@@ -326,7 +330,7 @@ def test_only_wire_opens_tcp_connections(modules: dict[str, Module]) -> None:
         f"{module.path}:{node.lineno}: {node.attr}"
         for module in modules.values()
         # The gateway speaks HTTP, and is no part of a node.
-        if module.package != "wire" and not module.name.startswith(("raftpay.lab.sim.", "raftpay.gateway.server"))
+        if module.package != "wire" and not module.name.startswith(("raftpay_lab.sim.", "raftpay.gateway.server"))
         for node in module.nodes
         if isinstance(node, ast.Attribute) and node.attr in opening
     ]

@@ -41,7 +41,7 @@ def may_have_an_effect(node):
 
 @pytest.mark.parametrize("suffix", ["py", "pyx", "pxi"])
 def test_no_assert_has_a_side_effect(suffix):
-    paths = [path for package in ("raftpay", "cli") for path in (ROOT / package).rglob(f"*.{suffix}")]
+    paths = [path for package in ("raftpay", "raftpay_lab", "cli") for path in (ROOT / package).rglob(f"*.{suffix}")]
     found = [(path.name, node) for path in paths for node in asserts_in(path)]
 
     assert found

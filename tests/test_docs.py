@@ -36,7 +36,7 @@ cluster = own_cluster
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 SOURCES: Final = [
-    *(path for folder in ("raftpay", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
+    *(path for folder in ("raftpay", "raftpay_lab", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]

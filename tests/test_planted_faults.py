@@ -7,11 +7,11 @@ The other checks have their planted faults beside their tests:
 | `check`: digests; `check --deep` | admin/test_check.py, history/test_verification.py, replica/test_replay.py |
 | `backup verify` | backup/test_repository.py |
 | `statement` | app/test_statement.py, cli/payments/test_account_and_transfer.py |
-| `demo` | lab/demo/ |
-| drills: lost, altered and doubled payments; `gray`; a damaged backup | lab/drills/ |
+| `demo` | raftpay_lab/demo/ |
+| drills: lost, altered and doubled payments; `gray`; a damaged backup | raftpay_lab/drills/ |
 | `bench`: wrong results | cli/testing/test_bench.py |
 | `status`, `doctor`, probes, alerts | health/, server/test_monitoring.py, test_prometheus.py |
-| the simulator's invariants | lab/sim/mutations/ |
+| the simulator's invariants | raftpay_lab/sim/mutations/ |
 """
 
 import asyncio
@@ -27,13 +27,13 @@ from raftpay.backup.repository import open_backups
 from raftpay.config import load
 from raftpay.errors import CorruptionError
 from raftpay.gateway.gateway import GatewayOptions
-from raftpay.lab.bench.accounts import CURRENCY, account_id
-from raftpay.lab.drills import cluster_loss, faults
-from raftpay.lab.drills.cluster_loss import restore_into, wait_backed_up
-from raftpay.lab.drills.load import Payers
-from raftpay.lab.drills.verification import verify_ledger
 from raftpay.ledger import Ledger
 from raftpay_cli.root import root
+from raftpay_lab.bench.accounts import CURRENCY, account_id
+from raftpay_lab.drills import cluster_loss, faults
+from raftpay_lab.drills.cluster_loss import restore_into, wait_backed_up
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.verification import verify_ledger
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
 from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 def built(tmp_path: Path, *ignored: str) -> tuple[Path, str]:
     """The wheel of a copy of the project without these files, where no compiler is; and what the build said."""
     source = tmp_path / "source"
-    for folder in ("raftpay", "cli"):
+    for folder in ("raftpay", "raftpay_lab", "cli"):
         shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__", *ignored))
     for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)

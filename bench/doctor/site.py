@@ -17,8 +17,8 @@ from typing import Final
 
 from bench.doctor import wires
 from raftpay import Account, AsyncClient, ClientError, Transfer
-from raftpay.lab.drills.namespaces import enter_namespaces
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.drills.namespaces import enter_namespaces
 
 _ACCOUNTS: Final = [f"account-{number}" for number in range(200)]
 # Snapshots and scrubs come far more often than by default, and a node that was away soon needs a snapshot.

@@ -9,10 +9,10 @@ from raftpay.analytics.export import export, node_source, open_target
 from raftpay.analytics.sql import run_sql
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.ledger import Account, AccountQuery, Ledger, Transfer, TransferQuery
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.server import requests
+from raftpay_lab.sim.disk import SimDisk
 from tests.analytics import ledgers
 from tests.analytics.ledgers import CLUSTER, DAY, SIZES, START
 from tests.history.histories import STORE, run

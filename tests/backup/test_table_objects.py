@@ -13,10 +13,10 @@ from raftpay.backup.stores import store as stores
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
 from raftpay.errors import CorruptionError, StorageError
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import SnapshotStore
+from raftpay_lab.sim.disk import SimDisk
 from tests.backup.test_retention import put_state
 from tests.storage.test_table_files import CLUSTER, snapshot, table
 

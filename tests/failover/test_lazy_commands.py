@@ -14,14 +14,14 @@ from raftpay.client import Client, NotCommitted
 from raftpay.config import load
 from raftpay.errors import Rejected
 from raftpay.failover.host_restore import first_members
-from raftpay.lab.drills.system.bucket_route import BucketRoute
-from raftpay.lab.drills.system.sites import wait_until
 from raftpay.ledger import Account, CreateTransferResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.protocol import Rejoin
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
+from raftpay_lab.drills.system.bucket_route import BucketRoute
+from raftpay_lab.drills.system.sites import wait_until
 from tests.conftest import QUICK
 from tests.failover.test_rejoin import conditions, run, unstarted
 

@@ -8,10 +8,10 @@ import pytest
 from raftpay.client import Client
 from raftpay.config import render_local
 from raftpay.errors import ClientError
-from raftpay.lab.drills.load import Payers
 from raftpay.ledger import Transfer, TransferRecord
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
+from raftpay_lab.drills.load import Payers
 from tests.conftest import QUICK
 from tests.failover.test_restore import raftpay
 

@@ -17,7 +17,6 @@ from raftpay.client import Client
 from raftpay.config import parse, render_local
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.failover.quorum_loss import execute_plan, make_plan, survey_disks, surviving_ledger
-from raftpay.lab.drills.load import Payers
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
@@ -29,6 +28,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from raftpay_lab.drills.load import Payers
 from tests.conftest import QUICK
 from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, SIZES, node
 

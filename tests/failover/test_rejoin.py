@@ -12,13 +12,13 @@ from raftpay.backup.keys import make_key_files
 from raftpay.config import load, render_local
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.failover.host_restore import first_members
-from raftpay.lab.drills.system.shop import fetch
-from raftpay.lab.drills.system.sites import wait_until
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.protocol import Rejoin
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay_cli.root import root
+from raftpay_lab.drills.system.shop import fetch
+from raftpay_lab.drills.system.sites import wait_until
 
 
 def run(cluster, words, code=0):

@@ -12,12 +12,12 @@ from raftpay.backup.keys import make_key_files
 from raftpay.client import Client
 from raftpay.config import render_local
 from raftpay.errors import ClientError
-from raftpay.lab.drills.load import Payers
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from raftpay_lab.drills.load import Payers
 from tests.conftest import QUICK
 
 # Snapshots come while the payers pay.

@@ -32,8 +32,8 @@ from raftpay import (
     Transfer,
     TransferFlag,
 )
-from raftpay.lab.sim.mirror import LedgerMirror
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.sim.mirror import LedgerMirror
 
 DEADLINE_S = 300.0
 NAMES = [f"a{number}" for number in range(50)]

@@ -19,10 +19,10 @@ from raftpay.addresses import split_address
 from raftpay.admin.bootstrap import bootstrap_cluster
 from raftpay.client import Client
 from raftpay.config import load
-from raftpay.lab.bench.accounts import CURRENCY, account_id
-from raftpay.lab.bench.loads import LOADS, BenchPayers
-from raftpay.lab.drills.load import LoadTarget, run_load
 from raftpay.ledger import Account
+from raftpay_lab.bench.accounts import CURRENCY, account_id
+from raftpay_lab.bench.loads import LOADS, BenchPayers
+from raftpay_lab.drills.load import LoadTarget, run_load
 from tests.deployed import DEADLINE_S, HOSTS, deployed
 from tests.hosts import Hosts, are_permitted, can_be_far, command_inside
 

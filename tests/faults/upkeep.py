@@ -14,11 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftpay.config import load
-from raftpay.lab.charts.timeline import TimeSpan, gap_around
-from raftpay.lab.drills.load import Payers
-from raftpay.lab.drills.verification import verify_ledger
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
+from raftpay_lab.charts.timeline import TimeSpan, gap_around
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.verification import verify_ledger
 
 # The load that passes between two steps, and after the last.
 ACKNOWLEDGED_BETWEEN = 500

@@ -16,10 +16,6 @@ from typing import Any
 from raftpay.admin import certificates
 from raftpay.client.ids import new_token
 from raftpay.errors import WireError
-from raftpay.lab.sim.node import leader_of
-from raftpay.lab.sim.settings import CLUSTER, LIMITS
-from raftpay.lab.sim.simulation import SimPlan, Simulation
-from raftpay.lab.sim.sockets import ConnectedLoop
 from raftpay.protocol import NewAccess, Role
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, decode, encode
 from raftpay.raft.options import RaftOptions
@@ -30,6 +26,10 @@ from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.tls import ANY_NODE, NodeTls, client_name, client_tls, node_name
 from raftpay.wire.tls_transport import HANDSHAKES_SHARE, Handshakes
+from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.settings import CLUSTER, LIMITS
+from raftpay_lab.sim.simulation import SimPlan, Simulation
+from raftpay_lab.sim.sockets import ConnectedLoop
 
 NODE = {"subjectAltName": (("DNS", node_name(CLUSTER, "n2")),)}
 OPERATOR = {"subjectAltName": (("DNS", client_name(CLUSTER, "operator")),)}

@@ -12,10 +12,10 @@ from selenium.webdriver import ActionChains, Keys
 from raftpay import AsyncClient, Client
 from raftpay.gateway import server
 from raftpay.gateway.gateway import GatewayOptions
-from raftpay.lab.drills import dashboard_routes
 from raftpay.local.ports import free_ports
 from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import RelayProgress, RelayReport
+from raftpay_lab.drills import dashboard_routes
 from tests.conftest import own_cluster
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.card_business import fill

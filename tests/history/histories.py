@@ -11,7 +11,6 @@ from random import Random
 from uuid import UUID
 
 from raftpay.history.parquet.store import ParquetStore
-from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.results import NO_REFUSAL, Refusal
 from raftpay.ledger.row import (
@@ -30,6 +29,7 @@ from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns, Segmen
 from raftpay.ledger.system_rows import NoteKind
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.storage.background import Steps
+from raftpay_lab.sim.plain_store import PlainStore
 
 SECOND = 10**9
 # One for all tests: each takes a while to begin.

@@ -19,7 +19,6 @@ from raftpay.history.columns import genesis, segment_of, tables_of
 from raftpay.history.parquet.store import ExpectedRows, TableStore
 from raftpay.history.queries import SealedFiles
 from raftpay.history.verification import check_derived
-from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.ledger.results import NO_REFUSAL, Refusal
 from raftpay.ledger.row import RowColumns
 from raftpay.ledger.sealed_history import SegmentRows
@@ -27,6 +26,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import expand_file_lists
+from raftpay_lab.sim.disk import PowerLossError, SimDisk
 from tests.history.histories import PLAIN, STORE, HistoryMaker, run
 
 CLUSTER = "pay-1"

@@ -13,13 +13,13 @@ from raftpay.history.archive import Archive
 from raftpay.history.missing import MARKER, is_partial
 from raftpay.history.queries import SealedFiles
 from raftpay.history.summaries import decode_summary, decode_summary_file, encode_summary_file
-from raftpay.lab.sim.disk import PowerLossError, SimDisk
-from raftpay.lab.sim.instrumented_parts import WatchedArchive
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.slices import HistoryWait, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.atomic_files import read_whole, save_durably
 from raftpay.storage.snapshots import has_summaries, is_segment_file
+from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.instrumented_parts import WatchedArchive
 from tests.history.histories import PLAIN, STORE, run
 from tests.history.test_archive import CLUSTER, segments
 from tests.history.test_queries_against_model import check_statements

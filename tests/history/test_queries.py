@@ -16,11 +16,11 @@ from raftpay.history.index.keys import KeyHasher
 from raftpay.history.index.pages import CONTENT_BYTES
 from raftpay.history.queries import SealedFiles
 from raftpay.history.verification import check_derived
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import FailedId, RowQuery
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
+from raftpay_lab.sim.disk import SimDisk
 from tests.history.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
 from tests.ledger.sealed_in_memory import SealedInMemory
 

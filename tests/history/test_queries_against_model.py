@@ -8,10 +8,10 @@ import pytest
 from raftpay.app.statement import Period, Statement
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay_lab.sim.disk import SimDisk
 from tests.history.histories import PLAIN, run
 from tests.ledger.model_state import ModelState
 from tests.ledger.random_cards import CardMaker

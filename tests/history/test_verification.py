@@ -16,7 +16,6 @@ from raftpay.history import chain
 from raftpay.history.archive import Archive
 from raftpay.history.columns import BALANCES, SegmentColumns, segment_of
 from raftpay.history.verification import check_archive
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.ledger import (
     Account,
     Command,
@@ -33,6 +32,7 @@ from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay_cli.root import root
+from raftpay_lab.sim.disk import SimDisk
 from tests.cli.usage import assert_usage_error
 from tests.history.histories import STORE, HistoryMaker, run
 

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from raftpay.lab.sim.mirror import LedgerMirror
 from raftpay.ledger import (
     TIME_MAX,
     Access,
@@ -28,6 +27,7 @@ from raftpay.ledger import (
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import ReplaySteps, Step
+from raftpay_lab.sim.mirror import LedgerMirror
 from tests.history.test_queries_against_model import OnDisk
 from tests.ledger.random_cards import DAY, CardMaker
 from tests.ledger.side_by_side import SideBySide

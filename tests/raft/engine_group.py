@@ -15,7 +15,6 @@ from itertools import count
 import msgspec
 
 from raftpay.errors import StorageError
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.raft.configurations import Member as RaftMember
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.raft.engine import LEADER, Engine
@@ -29,6 +28,7 @@ from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore, StateFile
+from raftpay_lab.sim.disk import SimDisk
 
 CLUSTER = "lab"
 

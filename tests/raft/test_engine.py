@@ -3,7 +3,6 @@
 import pytest
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER, SMALL_BACKLOG_BYTES
 from raftpay.raft.log import REGULAR
 from raftpay.raft.messages import (
@@ -18,6 +17,7 @@ from raftpay.raft.messages import (
     Vote,
 )
 from raftpay.storage.hard_state import HardStateFile
+from raftpay_lab.sim.disk import SimDisk
 from tests.raft.engine_group import Clock, Lab
 
 

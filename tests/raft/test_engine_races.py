@@ -3,11 +3,11 @@
 import pytest
 
 from raftpay.errors import NotLeaderError
-from raftpay.lab.sim.disk import SimDelays
 from raftpay.raft import replication
 from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import SLICE_BYTES_MAX
 from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndex, ReadIndexReply
+from raftpay_lab.sim.disk import SimDelays
 from tests.raft.engine_group import Clock, Lab
 
 

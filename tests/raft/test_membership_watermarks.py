@@ -2,8 +2,8 @@
 
 import copy
 
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.raft.messages import RequestVote, Vote
+from raftpay_lab.sim.disk import SimDisk
 from tests.raft.engine_group import Lab
 
 

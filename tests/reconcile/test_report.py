@@ -15,7 +15,6 @@ from raftpay.client import Client
 from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
 from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
-from raftpay.lab.drills.load import BATCH, TASKS, Payers
 from raftpay.ledger import (
     Access,
     Account,
@@ -40,6 +39,7 @@ from raftpay.reconcile.report import ReportFiles, reconcile
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from raftpay_lab.drills.load import BATCH, TASKS, Payers
 from tests.conftest import QUICK
 from tests.payments.file_reader import read
 from tests.reconcile.test_replay import HOLD, POST, parted

@@ -3,7 +3,7 @@
 Their source is kept in sources/, so that the tests need no git history. It runs on the pure-Python ledger, with the
 libraries of the present environment. To add a release, add a row to RELEASES and run
 
-    git archive COMMIT raftpay cli | xz -9e > tests/releases/sources/COMMIT.tar.xz
+    git archive COMMIT raftpay raftpay_lab cli | xz -9e > tests/releases/sources/COMMIT.tar.xz
 
 Then record its pickles, as tests/record_pickles.py says.
 """

@@ -8,12 +8,12 @@ import pytest
 import uvloop
 
 from raftpay.config import LimitsConfig
-from raftpay.lab.sim.runtime import NodeLoop, SimScheduler
 from raftpay.server.payment_priority import COSTLY_S, HUGE_BYTES, REST_S_MAX, SHORT_SLICE_S, SLICE_S, PaymentPriority
 from raftpay.server.reads import QueryScheduler
 from raftpay.server.rpc_calls import RpcCall
 from raftpay.server.rpc_server import RpcServer
 from raftpay.wire.rpc import encode_request
+from raftpay_lab.sim.runtime import NodeLoop, SimScheduler
 from tests.server.test_calls import Collected
 from tests.server.test_fair_share import GREEDY, MODEST, connect
 

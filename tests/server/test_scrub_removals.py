@@ -9,8 +9,6 @@ import pytest
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
 from raftpay.history.archive import Archive
-from raftpay.lab.sim.disk import SimDisk
-from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.raft.file_transfer import FileTransfers
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
@@ -18,6 +16,8 @@ from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
+from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.plain_store import PlainStore
 
 CLUSTER = "test"
 

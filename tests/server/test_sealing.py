@@ -13,8 +13,6 @@ from raftpay.errors import CorruptionError
 from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.history.verification import check_archive
-from raftpay.lab.sim.disk import SimDisk
-from raftpay.lab.sim.plain_store import PlainStore
 from raftpay.ledger import (
     Account,
     Command,
@@ -31,6 +29,8 @@ from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.snapshots import is_segment_file
+from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.plain_store import PlainStore
 from tests.raft.engine_group import run_at_once
 from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
 

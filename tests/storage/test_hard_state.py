@@ -14,10 +14,10 @@ from raftpay.errors import (
     StorageError,
     UnreadableError,
 )
-from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
+from raftpay_lab.sim.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import TINY
 
 

@@ -10,9 +10,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftpay.errors import DiskFullError, StorageError
-from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Journal
+from raftpay_lab.sim.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import Bench
 
 SIZES = st.one_of(st.integers(0, 200), st.integers(300, 2500), st.sampled_from([4096, 5000, 9000]))

@@ -10,7 +10,6 @@ import pytest
 from msgspec import structs
 
 from raftpay.errors import CorruptionError, DamagedFileError, DataDirectoryError, FormatVersionError, UnreadableError
-from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import (
     FORMAT_VERSION,
@@ -21,6 +20,7 @@ from raftpay.storage.journal_format import (
     encode_record,
     find_headers,
 )
+from raftpay_lab.sim.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import TINY
 
 RECORD = 40 + 104  # of a 100-byte payload

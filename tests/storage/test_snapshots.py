@@ -14,7 +14,6 @@ from raftpay.errors import (
     StorageError,
     UnreadableError,
 )
-from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.storage.atomic_files import read_whole, write_file
 from raftpay.storage.disk import RealDisk, RealFile
 from raftpay.storage.journal_format import cluster_hash
@@ -30,6 +29,7 @@ from raftpay.storage.snapshots import (
     part_name,
     snapshot_name,
 )
+from raftpay_lab.sim.disk import PowerLossError, SimDisk
 
 CLUSTER = "pay-1"
 MEMBERS = b"whoever they are"

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import DamagedFileError, DiskFullError
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.atomic_files import read_whole, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
@@ -22,6 +21,7 @@ from raftpay.storage.snapshots import (
     part_name,
 )
 from raftpay.storage.table_files import TableFolder, check_table, table_name
+from raftpay_lab.sim.disk import SimDisk
 
 CLUSTER = "pay-1"
 BLOCKS = [b"first", b"", b"third" * 20]

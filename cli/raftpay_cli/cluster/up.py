@@ -95,9 +95,9 @@ def up(
             settings, cluster, [f"--{name}={value}" for name, value in given.items() if value is not None], webhook
         )
     # Import late, because `down` and `--detach` need no HTTP server.
-    from raftpay.lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
     from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
     from raftpay.local.relay import LocalRelay  # noqa: PLC0415
+    from raftpay_lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
 
     gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), DashboardTester(cluster)
     relay = LocalRelay(cluster, webhook, say=say)

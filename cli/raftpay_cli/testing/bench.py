@@ -1,4 +1,4 @@
-"""The `raftpay bench` commands, which run the benchmarks of raftpay.lab.bench, and print or compare their results."""
+"""The `raftpay bench` commands, which run the benchmarks of raftpay_lab.bench, and print or compare their results."""
 
 import asyncio
 import os
@@ -16,19 +16,19 @@ from rich.text import Text
 
 from raftpay.client import NodeStatus
 from raftpay.errors import ConfigError
-from raftpay.lab.bench.accounts import CURRENCY, PREFIX, SHAPE_ACCOUNTS
-from raftpay.lab.bench.comparison import RunDifference, differences, other_settings
-from raftpay.lab.bench.loads import LOADS, PAYERS, WALLET, Load
-from raftpay.lab.bench.results import FORMAT_VERSION, BenchResult, LoadResult, NodeUse
-from raftpay.lab.bench.runner import Bench
-from raftpay.lab.charts.latency_chart import LatencyRow, render_latencies
-from raftpay.lab.drills.load import LoadTarget, run_load
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay_cli.command import DefaultCommandGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stop_on_interrupt
 from raftpay_cli.output import emit, is_confirmed, say, table
 from raftpay_cli.settings import CliSettings
+from raftpay_lab.bench.accounts import CURRENCY, PREFIX, SHAPE_ACCOUNTS
+from raftpay_lab.bench.comparison import RunDifference, differences, other_settings
+from raftpay_lab.bench.loads import LOADS, PAYERS, WALLET, Load
+from raftpay_lab.bench.results import FORMAT_VERSION, BenchResult, LoadResult, NodeUse
+from raftpay_lab.bench.runner import Bench
+from raftpay_lab.charts.latency_chart import LatencyRow, render_latencies
+from raftpay_lab.drills.load import LoadTarget, run_load
 
 # If the benchmark client used the CPU for more than this share of the time, it may have been the bottleneck.
 _BUSY_SHARE: Final = 0.9

@@ -1,4 +1,4 @@
-"""The command `raftpay demo`, which runs the failover demo of raftpay.lab.demo and prints its tables and chart."""
+"""The command `raftpay demo`, which runs the failover demo of raftpay_lab.demo and prints its tables and chart."""
 
 import contextlib
 import os
@@ -16,10 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay import money
-from raftpay.lab.charts.terminal_chart import Ink, columns_of, draw
-from raftpay.lab.charts.timeline import merged
-from raftpay.lab.demo.result import DemoResult
-from raftpay.lab.demo.runner import (
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import console, emit, say, table
+from raftpay_cli.settings import CliSettings
+from raftpay_lab.charts.terminal_chart import Ink, columns_of, draw
+from raftpay_lab.charts.timeline import merged
+from raftpay_lab.demo.result import DemoResult
+from raftpay_lab.demo.runner import (
     CLUSTER_NAME,
     PAYMENTS_MAX,
     PAYMENTS_MIN,
@@ -29,10 +33,6 @@ from raftpay.lab.demo.runner import (
     DemoOptions,
     run_demo,
 )
-from raftpay_cli.command import CliCommand, pass_settings
-from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import console, emit, say, table
-from raftpay_cli.settings import CliSettings
 
 OUT_DEFAULT: Final = "demo-out"
 # The width of the chart if stdout is not a terminal.

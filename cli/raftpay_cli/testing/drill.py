@@ -1,4 +1,4 @@
-"""The `raftpay drill` commands, which run the disaster drills of raftpay.lab.drills and print their reports."""
+"""The `raftpay drill` commands, which run the disaster drills of raftpay_lab.drills and print their reports."""
 
 import getpass
 import os
@@ -20,14 +20,22 @@ from raftpay.admin.probe import TIMEOUT_S
 from raftpay.backup.repository import open_backups
 from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError
-from raftpay.lab.drills.cluster_loss import LiveNode, drill_quorum, drill_restore, drill_restore_live
-from raftpay.lab.drills.faults import ISOLATED_KINDS, KINDS, FaultsOptions, drill_faults
-from raftpay.lab.drills.gray_failure import ROLES, SICKNESSES, GrayOptions, drill_gray
-from raftpay.lab.drills.load import Payers
-from raftpay.lab.drills.namespaces import enter_namespaces
-from raftpay.lab.drills.node_loss import NewMachines, drill_node, drill_site, live_machines
-from raftpay.lab.drills.report import DrillLog, DrillReport
-from raftpay.lab.drills.report_page import (
+from raftpay.local.cluster import LocalCluster
+from raftpay.protocol.recovery import SILENCE_S_MIN
+from raftpay_cli.command import CliGroup, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, key_value_table, say, styled_word, table
+from raftpay_cli.recovery.backup import identity_option
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.testing.demo import interrupted_by_signals
+from raftpay_lab.drills.cluster_loss import LiveNode, drill_quorum, drill_restore, drill_restore_live
+from raftpay_lab.drills.faults import ISOLATED_KINDS, KINDS, FaultsOptions, drill_faults
+from raftpay_lab.drills.gray_failure import ROLES, SICKNESSES, GrayOptions, drill_gray
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.namespaces import enter_namespaces
+from raftpay_lab.drills.node_loss import NewMachines, drill_node, drill_site, live_machines
+from raftpay_lab.drills.report import DrillLog, DrillReport
+from raftpay_lab.drills.report_page import (
     CASE_HEADS,
     amounts,
     case_row,
@@ -37,22 +45,14 @@ from raftpay.lab.drills.report_page import (
     phases,
     subject,
 )
-from raftpay.lab.drills.runner import PAGE_NAME, run_drill
-from raftpay.lab.drills.standards import seconds
-from raftpay.lab.drills.standby import drill_new_switch, drill_promote, drill_switch
-from raftpay.lab.drills.system import CUTOFF, DISASTERS
-from raftpay.lab.drills.system.automatic_recovery import drill_cutoff, drill_harmless, drill_unattended
-from raftpay.lab.drills.system.disasters import drill_system
-from raftpay.lab.drills.system.sites import AutomationTimes
-from raftpay.lab.drills.system.synchronous_failover import TIMES, drill_synchronous
-from raftpay.local.cluster import LocalCluster
-from raftpay.protocol.recovery import SILENCE_S_MIN
-from raftpay_cli.command import CliGroup, Duration, pass_settings
-from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, key_value_table, say, styled_word, table
-from raftpay_cli.recovery.backup import identity_option
-from raftpay_cli.settings import CliSettings
-from raftpay_cli.testing.demo import interrupted_by_signals
+from raftpay_lab.drills.runner import PAGE_NAME, run_drill
+from raftpay_lab.drills.standards import seconds
+from raftpay_lab.drills.standby import drill_new_switch, drill_promote, drill_switch
+from raftpay_lab.drills.system import CUTOFF, DISASTERS
+from raftpay_lab.drills.system.automatic_recovery import drill_cutoff, drill_harmless, drill_unattended
+from raftpay_lab.drills.system.disasters import drill_system
+from raftpay_lab.drills.system.sites import AutomationTimes
+from raftpay_lab.drills.system.synchronous_failover import TIMES, drill_synchronous
 
 # How many payments per second a drill sends to a production cluster.
 _LIVE_PER_S: Final = 200

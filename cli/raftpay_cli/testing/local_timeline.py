@@ -25,7 +25,7 @@ from raftpay_cli.settings import CONFIG_NAME, CliSettings
 from raftpay_cli.streams import printable, write_error_of
 
 if TYPE_CHECKING:
-    from raftpay.lab.drills.report import DrillReport
+    from raftpay_lab.drills.report import DrillReport
 
 _FOLLOW_S: Final = 0.2
 _STYLES: Final = {
@@ -111,10 +111,10 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
     Exits with 0 if every check passed, with 1 if one failed, and with 3 if the cluster had no majority to check.
     """
     # Import late, because the drills are slow to load, and the other `local` commands should act at once.
-    from raftpay.lab.drills.local_load import LocalLoad, LocalLoadOptions  # noqa: PLC0415
-    from raftpay.lab.drills.report import DrillLog  # noqa: PLC0415
-    from raftpay.lab.drills.runner import PAGE_NAME, run_drill  # noqa: PLC0415
     from raftpay_cli.testing.demo import interrupted_by_signals  # noqa: PLC0415
+    from raftpay_lab.drills.local_load import LocalLoad, LocalLoadOptions  # noqa: PLC0415
+    from raftpay_lab.drills.report import DrillLog  # noqa: PLC0415
+    from raftpay_lab.drills.runner import PAGE_NAME, run_drill  # noqa: PLC0415
 
     directory = settings.directory(data)
     # This request fails unless `raftpay up` runs in the directory, so test payments never reach another cluster.
@@ -136,7 +136,7 @@ def load(settings: CliSettings, seconds: float | None, rate: int, out: Path | No
 
 
 def _verdict_parts(report: "DrillReport", page: Path) -> Iterator[Table | Text]:
-    from raftpay.lab.drills.report_page import lost_count, outage, unchecked_nodes  # noqa: PLC0415 - as in `load`
+    from raftpay_lab.drills.report_page import lost_count, outage, unchecked_nodes  # noqa: PLC0415 - as in `load`
 
     yield key_value_table(
         [

@@ -11,14 +11,14 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
-from raftpay.lab.sim.seed_search import SeedTally, cores, search, soak
-from raftpay.lab.sim.simulation import SimOutcome, SimPlan, check_kinds, shrink, simulate
-from raftpay.lab.sim.trace import RunCounts
 from raftpay_cli.command import CliCommand, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
 from raftpay_cli.settings import CliSettings
+from raftpay_lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
+from raftpay_lab.sim.seed_search import SeedTally, cores, search, soak
+from raftpay_lab.sim.simulation import SimOutcome, SimPlan, check_kinds, shrink, simulate
+from raftpay_lab.sim.trace import RunCounts
 
 # The summary lists untested pairs of fault and node role, such as "kill leader", only up to this many.
 UNMET_NAMED_MAX = 12

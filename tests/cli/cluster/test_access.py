@@ -10,8 +10,8 @@ import pytest
 from click.testing import Result
 
 from raftpay import TransferQuery
-from raftpay.lab.bench.accounts import PREFIX
 from raftpay_cli.exits import ExitCode
+from raftpay_lab.bench.accounts import PREFIX
 from tests.cli.test_root import raftpay
 from tests.server.cluster import run_scenario
 from tests.server.test_admin_operations import running

@@ -14,13 +14,13 @@ from raftpay.admin.drill_history import FOLDER_NAME, JSON_NAME
 from raftpay.client import NodeStatus
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.observations import ObservedNode
-from raftpay.lab.drills.report import DrillLog, conclude
-from raftpay.lab.drills.runner import drill_folder, save
-from raftpay.lab.drills.verification import DrillFinding
 from raftpay.protocol import EpochInfo, ShippingInfo
 from raftpay_cli.cluster.status import tables
 from raftpay_cli.root import root
 from raftpay_cli.settings import CliSettings
+from raftpay_lab.drills.report import DrillLog, conclude
+from raftpay_lab.drills.runner import drill_folder, save
+from raftpay_lab.drills.verification import DrillFinding
 
 
 def status(name: str, **differing: object) -> NodeStatus:

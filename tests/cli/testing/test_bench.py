@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from raftpay import AccountsQuery, AsyncClient, Client, OperatorAction
 from raftpay.gateway.gateway import GatewayOptions
-from raftpay.lab.bench.accounts import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS, open_accounts
-from raftpay.lab.bench.results import TimeSlice
-from raftpay.lab.bench.wallet import NativeBackend, Visit
-from raftpay.lab.drills.load import WARM_UP_S
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.testing.bench import _remarks
+from raftpay_lab.bench.accounts import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS, open_accounts
+from raftpay_lab.bench.results import TimeSlice
+from raftpay_lab.bench.wallet import NativeBackend, Visit
+from raftpay_lab.drills.load import WARM_UP_S
 from tests.cli.test_root import raftpay
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread

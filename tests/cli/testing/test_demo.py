@@ -7,11 +7,11 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftpay.lab.charts.timeline import ChartMark, MarkKind, Series, TimeSpan
-from raftpay.lab.demo.result import DemoResult, DemoSetting, FailoverTimes, Latency, Rates
-from raftpay.lab.drills.verification import DrillFinding
 from raftpay.ledger import CurrencyTotals
 from raftpay_cli.testing.demo import report_parts
+from raftpay_lab.charts.timeline import ChartMark, MarkKind, Series, TimeSpan
+from raftpay_lab.demo.result import DemoResult, DemoSetting, FailoverTimes, Latency, Rates
+from raftpay_lab.drills.verification import DrillFinding
 
 GOOD = DemoResult(
     is_good=True,

@@ -24,11 +24,11 @@ from raftpay.history.index.pages import PageDamagedError
 from raftpay.history.index.read_cache import ReadCache
 from raftpay.history.index.runs import IndexRun, RunHeader, merged_entries, merged_header, publish_run
 from raftpay.history.queries import SealedFiles
-from raftpay.lab.sim.disk import PowerLossError, SimDisk, SimFile
 from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk, RealFile
+from raftpay_lab.sim.disk import PowerLossError, SimDisk, SimFile
 from tests.history.histories import PLAIN, HistoryMaker, run
 from tests.history.test_queries import STEADY, EagerArchive, SideBySide, check_ids, check_rows
 

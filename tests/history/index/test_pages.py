@@ -8,8 +8,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
-from raftpay.lab.sim.disk import SimDisk
 from raftpay.storage.disk import RealDisk
+from raftpay_lab.sim.disk import SimDisk
 
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from raftpay.lab.bench.comparison import RunDifference, differences, other_settings
-from raftpay.lab.bench.results import BenchResult, LoadResult, Percentiles, TimeSlice
-from raftpay.lab.charts.histogram import step_of
+from raftpay_lab.bench.comparison import RunDifference, differences, other_settings
+from raftpay_lab.bench.results import BenchResult, LoadResult, Percentiles, TimeSlice
+from raftpay_lab.charts.histogram import step_of
 
 NONE = Percentiles(None, None, None, None, None)
 

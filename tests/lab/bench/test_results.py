@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from raftpay.lab.bench.results import CallRecorder
-from raftpay.lab.drills.load import WARM_UP_S, CallSchedule
+from raftpay_lab.bench.results import CallRecorder
+from raftpay_lab.drills.load import WARM_UP_S, CallSchedule
 
 
 class Clock:

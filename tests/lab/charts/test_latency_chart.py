@@ -2,10 +2,10 @@
 
 from xml.etree import ElementTree
 
-from raftpay.lab.charts.canvas import WIDTH
-from raftpay.lab.charts.histogram import Latencies, step_of
-from raftpay.lab.charts.latency_chart import LatencyRow, render_latencies
-from raftpay.lab.charts.timeline import ChartMark, MarkKind
+from raftpay_lab.charts.canvas import WIDTH
+from raftpay_lab.charts.histogram import Latencies, step_of
+from raftpay_lab.charts.latency_chart import LatencyRow, render_latencies
+from raftpay_lab.charts.timeline import ChartMark, MarkKind
 
 NAMESPACE = "{http://www.w3.org/2000/svg}"
 QUICK: Latencies = {step_of(0.001): 90, step_of(0.004): 10}

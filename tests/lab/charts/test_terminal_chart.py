@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftpay.lab.charts.canvas import rate_label, ticks, ticks_within
-from raftpay.lab.charts.terminal_chart import Ink, InkedLine, columns_of, draw
-from raftpay.lab.charts.timeline import ChartMark, MarkKind, Series
+from raftpay_lab.charts.canvas import rate_label, ticks, ticks_within
+from raftpay_lab.charts.terminal_chart import Ink, InkedLine, columns_of, draw
+from raftpay_lab.charts.timeline import ChartMark, MarkKind, Series
 
 KILLED = ChartMark(MarkKind.KILLED, 0.35, "n1 killed")
 ELECTED = ChartMark(MarkKind.ELECTED, 0.55, "n2 elected")

@@ -6,9 +6,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftpay.lab.charts.canvas import WIDTH
-from raftpay.lab.charts.throughput_chart import HEIGHT, place_labels, render
-from raftpay.lab.charts.timeline import Band, ChartMark, MarkKind, Series, TimeSpan
+from raftpay_lab.charts.canvas import WIDTH
+from raftpay_lab.charts.throughput_chart import HEIGHT, place_labels, render
+from raftpay_lab.charts.timeline import Band, ChartMark, MarkKind, Series, TimeSpan
 
 NAMESPACE = "{http://www.w3.org/2000/svg}"
 MARKS = [

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.lab.charts.timeline import (
+from raftpay_lab.charts.timeline import (
     Ack,
     Series,
     TimeSpan,

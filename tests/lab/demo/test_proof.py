@@ -9,9 +9,9 @@ import pytest
 
 from raftpay.admin.check import ClusterCheck, NodeCheck
 from raftpay.client import TrialBalance
-from raftpay.lab.demo.proof import ObservedLedger, PaymentFile, Proof, prove, read_payment_file, read_refused
-from raftpay.lab.drills.verification import SentPayment
 from raftpay.ledger import AccountRecord, CurrencyTotals, TransferRecord
+from raftpay_lab.demo.proof import ObservedLedger, PaymentFile, Proof, prove, read_payment_file, read_refused
+from raftpay_lab.drills.verification import SentPayment
 
 ACCOUNTS = ("alice", "bob", "shop")
 SHEET = PaymentFile(

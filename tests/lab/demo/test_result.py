@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import pytest
 
 from raftpay.admin.check import ClusterCheck, NodeCheck
-from raftpay.lab.charts.timeline import Ack, MarkKind, TimeSpan
-from raftpay.lab.demo.failover import FailoverMoments
-from raftpay.lab.demo.proof import Proof
-from raftpay.lab.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
-from raftpay.lab.drills.verification import DrillFinding
+from raftpay_lab.charts.timeline import Ack, MarkKind, TimeSpan
+from raftpay_lab.demo.failover import FailoverMoments
+from raftpay_lab.demo.proof import Proof
+from raftpay_lab.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
+from raftpay_lab.drills.verification import DrillFinding
 
 SETTING = DemoSetting(nodes=3, payments=60, accounts=40, seed=1, workers=2, batch=10, processors=2)
 MOMENTS = FailoverMoments(

@@ -14,8 +14,8 @@ from xml.etree import ElementTree
 import pytest
 
 from raftpay.errors import ConfigError
-from raftpay.lab.demo.runner import MARKER_NAME, PAYMENTS_MIN, DemoListener, DemoOptions, locked_folder, run_demo
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.demo.runner import MARKER_NAME, PAYMENTS_MIN, DemoListener, DemoOptions, locked_folder, run_demo
 
 DEADLINE_S = 60.0
 # A mark by which a test knows the processes that it has started.

@@ -3,11 +3,11 @@
 import time
 
 from raftpay.client import Client
-from raftpay.lab.charts.timeline import TimeSpan, pace
-from raftpay.lab.drills.dashboard_load import LiveVerifier, VerifiedCount
-from raftpay.lab.drills.load import Payers
 from raftpay.ledger import Transfer
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.charts.timeline import TimeSpan, pace
+from raftpay_lab.drills.dashboard_load import LiveVerifier, VerifiedCount
+from raftpay_lab.drills.load import Payers
 from tests.conftest import own_cluster
 
 cluster = own_cluster

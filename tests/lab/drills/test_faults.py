@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 from raftpay.admin.drill_history import JSON_NAME
-from raftpay.lab.drills.faults import ISOLATED_KINDS, KINDS
-from raftpay.lab.drills.runner import PAGE_NAME
 from raftpay_cli.exits import ExitCode
+from raftpay_lab.drills.faults import ISOLATED_KINDS, KINDS
+from raftpay_lab.drills.runner import PAGE_NAME
 
 COMMAND = [sys.executable, "-m", "raftpay_cli", "drill", "faults", "--minutes", "0"]
 

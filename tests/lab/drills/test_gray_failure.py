@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from raftpay.lab.charts.timeline import Ack, TimeSpan
-from raftpay.lab.drills import gray_failure
-from raftpay.lab.drills.gray_failure import findings_of, first_well_s
-from raftpay.lab.drills.load import Payers
-from raftpay.lab.drills.report import GrayCase
-from raftpay.lab.drills.runner import PAGE_NAME
+from raftpay_lab.charts.timeline import Ack, TimeSpan
+from raftpay_lab.drills import gray_failure
+from raftpay_lab.drills.gray_failure import findings_of, first_well_s
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.report import GrayCase
+from raftpay_lab.drills.runner import PAGE_NAME
 from tests.health.fake_indicators import Story
 
 HEALED = GrayCase(

@@ -18,13 +18,13 @@ from raftpay.admin.probe import catch_up_problem, wait_for
 from raftpay.backup.repository import open_backups
 from raftpay.client import Client
 from raftpay.config import load
-from raftpay.lab.drills.cluster_loss import wait_backed_up
-from raftpay.lab.drills.report import DrillLog
-from raftpay.lab.drills.standby import _followed
 from raftpay.ledger import Account, Transfer
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from raftpay_lab.drills.cluster_loss import wait_backed_up
+from raftpay_lab.drills.report import DrillLog
+from raftpay_lab.drills.standby import _followed
 from tests.conftest import QUICK
 
 pytestmark = pytest.mark.usefixtures("processes")
@@ -111,7 +111,7 @@ def test_the_backup_of_a_cluster_in_use_is_restored_beside_it(live: LocalCluster
 
 
 def test_what_reaches_the_backup_after_the_drill_began_counts_as_lost(live, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("raftpay.lab.drills.cluster_loss._BEHIND_S_MAX", 0.0)
+    monkeypatch.setattr("raftpay_lab.drills.cluster_loss._BEHIND_S_MAX", 0.0)
     assert live.config.backup is not None
     target, stalled = Path(live.config.backup.target.removeprefix("file://")), tmp_path / "stalled"
     with Client(live.addresses) as client:

@@ -8,12 +8,12 @@ import pytest
 
 from raftpay.admin.drill_history import read_drill_history
 from raftpay.errors import ConfigError, LocalClusterError
-from raftpay.lab.charts.timeline import Ack, TimeSpan
-from raftpay.lab.drills.report import DrillLog, DrillReport, InjectedFault, LedgerSize, PaymentSums, conclude
-from raftpay.lab.drills.report_page import render_page
-from raftpay.lab.drills.runner import CLUSTERS_NAME, PAGE_NAME, run_drill
-from raftpay.lab.drills.standards import answers
-from raftpay.lab.drills.verification import DrillFinding
+from raftpay_lab.charts.timeline import Ack, TimeSpan
+from raftpay_lab.drills.report import DrillLog, DrillReport, InjectedFault, LedgerSize, PaymentSums, conclude
+from raftpay_lab.drills.report_page import render_page
+from raftpay_lab.drills.runner import CLUSTERS_NAME, PAGE_NAME, run_drill
+from raftpay_lab.drills.standards import answers
+from raftpay_lab.drills.verification import DrillFinding
 
 GOOD = DrillFinding("the ledgers are the same", True, "on 3 nodes")
 

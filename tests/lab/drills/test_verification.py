@@ -5,10 +5,10 @@ from collections.abc import Iterator
 import pytest
 
 from raftpay.client import Client
-from raftpay.lab.drills.load import ACCOUNTS, Payers
-from raftpay.lab.drills.verification import LedgerVerdict, verify_ledger
 from raftpay.ledger import Account, Transfer
 from raftpay.local.cluster import LocalCluster
+from raftpay_lab.drills.load import ACCOUNTS, Payers
+from raftpay_lab.drills.verification import LedgerVerdict, verify_ledger
 from tests.conftest import own_cluster
 
 cluster = own_cluster

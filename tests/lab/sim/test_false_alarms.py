@@ -10,15 +10,6 @@ import msgspec
 import pytest
 
 from raftpay import Account, CreateTransferResult, Transfer
-from raftpay.lab.sim.disk import PowerLossError
-from raftpay.lab.sim.linearizability import RecordedQuery, _meaning
-from raftpay.lab.sim.message_checks import STEP_DOWN_SLACK_S, TimingChecker
-from raftpay.lab.sim.node import leader_of
-from raftpay.lab.sim.request_generators import ApplicationGenerator
-from raftpay.lab.sim.simulation import SimPlan, Simulation
-from raftpay.lab.sim.slow_nodes import APART_S, StepAsideChecker, work
-from raftpay.lab.sim.trace import RunCounts, SimTrace, ViolationError
-from raftpay.lab.sim.volume_faults import NOTICED_S
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.ledger.change_feed import PackedPage
 from raftpay.ledger.slices import run_slices
@@ -28,6 +19,15 @@ from raftpay.raft.log import MEMBERS
 from raftpay.raft.messages import HealthStats, Heartbeat, Ping, PreVoteReply
 from raftpay.replica.epochs import Epoch
 from raftpay.server.change_feed import changes_after
+from raftpay_lab.sim.disk import PowerLossError
+from raftpay_lab.sim.linearizability import RecordedQuery, _meaning
+from raftpay_lab.sim.message_checks import STEP_DOWN_SLACK_S, TimingChecker
+from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.request_generators import ApplicationGenerator
+from raftpay_lab.sim.simulation import SimPlan, Simulation
+from raftpay_lab.sim.slow_nodes import APART_S, StepAsideChecker, work
+from raftpay_lab.sim.trace import RunCounts, SimTrace, ViolationError
+from raftpay_lab.sim.volume_faults import NOTICED_S
 from tests.lab.sim.test_self_promotion import LONG_S, logged_pause, two_sites
 
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftpay.lab.sim import full_disks, scrub_checks
-from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario
-from raftpay.lab.sim.settings import SEALED, SimSettings
-from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
 from raftpay.raft.state_machine import RETRY_S
 from raftpay.storage import atomic_files
+from raftpay_lab.sim import full_disks, scrub_checks
+from raftpay_lab.sim.backup_scenario import LEASE_S, BackupScenario
+from raftpay_lab.sim.settings import SEALED, SimSettings
+from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -5,16 +5,16 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
-from raftpay.lab.sim.lasting_faults import LastingFaults, MinorityFault
-from raftpay.lab.sim.node import leader_of
-from raftpay.lab.sim.settings import SEALED_EARLY, SimSettings
-from raftpay.lab.sim.simulation import SimPlan, Simulation
-from raftpay.lab.sim.trace import ViolationError
 from raftpay.raft.configurations import voters
 from raftpay.raft.handover import Handover
 from raftpay.raft.membership import Membership
 from raftpay.replica.start_repair import StartRepair
+from raftpay_lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
+from raftpay_lab.sim.lasting_faults import LastingFaults, MinorityFault
+from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.settings import SEALED_EARLY, SimSettings
+from raftpay_lab.sim.simulation import SimPlan, Simulation
+from raftpay_lab.sim.trace import ViolationError
 from tests.lab.sim.test_failover import run
 
 pytestmark = pytest.mark.usefixtures("simulator")

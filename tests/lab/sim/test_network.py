@@ -4,13 +4,13 @@ from contextlib import closing
 
 import pytest
 
-from raftpay.lab.sim import network
-from raftpay.lab.sim.simulation import SimPlan, Simulation
-from raftpay.lab.sim.trace import ViolationError
 from raftpay.raft import file_transfer
 from raftpay.raft.elections import Elections
 from raftpay.raft.messages import FileChunk, Message
 from raftpay.wire.frames import FramePriority
+from raftpay_lab.sim import network
+from raftpay_lab.sim.simulation import SimPlan, Simulation
+from raftpay_lab.sim.trace import ViolationError
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from raftpay.history.missing import MissingSegments
-from raftpay.lab.sim.settings import SEALED
-from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate
-from raftpay.lab.sim.trace import RunCounts
+from raftpay_lab.sim.settings import SEALED
+from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate
+from raftpay_lab.sim.trace import RunCounts
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

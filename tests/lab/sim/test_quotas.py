@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftpay.lab.sim import settings
-from raftpay.lab.sim.client_history import ClientHistory
-from raftpay.lab.sim.simulation import SimPlan, simulate
+from raftpay_lab.sim import settings
+from raftpay_lab.sim.client_history import ClientHistory
+from raftpay_lab.sim.simulation import SimPlan, simulate
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -6,10 +6,10 @@ from itertools import count
 import pytest
 from click.testing import CliRunner
 
-from raftpay.lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
-from raftpay.lab.sim.seed_search import SeedTally, search, soak
-from raftpay.lab.sim.simulation import SimPlan, simulate
 from raftpay_cli.root import root
+from raftpay_lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
+from raftpay_lab.sim.seed_search import SeedTally, search, soak
+from raftpay_lab.sim.simulation import SimPlan, simulate
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -13,11 +13,11 @@ from dataclasses import replace
 import pytest
 
 from raftpay.errors import NotLeaderError
-from raftpay.lab.sim.fault_plan import AT_THE_END_S, SWARM_KINDS_MAX, Fault, draw_fault_plan
-from raftpay.lab.sim.faults import KINDS
-from raftpay.lab.sim.node import leader_of
-from raftpay.lab.sim.scrub_checks import NEVER
-from raftpay.lab.sim.simulation import FAULTS_MAX_S, FAULTS_MIN_S, SimPlan, Simulation, simulate
+from raftpay_lab.sim.fault_plan import AT_THE_END_S, SWARM_KINDS_MAX, Fault, draw_fault_plan
+from raftpay_lab.sim.faults import KINDS
+from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.scrub_checks import NEVER
+from raftpay_lab.sim.simulation import FAULTS_MAX_S, FAULTS_MIN_S, SimPlan, Simulation, simulate
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -100,7 +100,7 @@ def test_what_a_scrub_finds_is_put_right_and_the_disk_is_whole_again() -> None:
 def test_whether_disks_are_scrubbed_changes_nothing_else_that_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     runs = []
     for share in (0.0, 1.0):
-        monkeypatch.setattr("raftpay.lab.sim.scrub_checks.SCRUBBED", share)
+        monkeypatch.setattr("raftpay_lab.sim.scrub_checks.SCRUBBED", share)
         runs.append([Simulation(SimPlan(seed)) for seed in range(4)])
 
     for without, scrubbed in zip(*runs, strict=True):
@@ -257,7 +257,7 @@ def test_a_copy_of_a_full_disk_has_room_when_it_is_put_back(monkeypatch: pytest.
         full = Fault(0, first_s + 1.0, "full", "leader", 1.0, seed)
         return [full, Fault(1, first_s + 1.1, "copy", "leader", 0.0, seed)]
 
-    monkeypatch.setattr("raftpay.lab.sim.simulation.draw_fault_plan", full_then_copied)
+    monkeypatch.setattr("raftpay_lab.sim.simulation.draw_fault_plan", full_then_copied)
 
     outcome = simulate(SimPlan(FIRST_SEED, requests=500))
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftpay.lab.sim import slow_nodes
-from raftpay.lab.sim.backup_scenario import BackupScenario
-from raftpay.lab.sim.node import SimNode, leader_of
-from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
-from raftpay.lab.sim.trace import ViolationError
 from raftpay.raft import handover, node_health
+from raftpay_lab.sim import slow_nodes
+from raftpay_lab.sim.backup_scenario import BackupScenario
+from raftpay_lab.sim.node import SimNode, leader_of
+from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay_lab.sim.trace import ViolationError
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -12,17 +12,17 @@ from raftpay.client.core import SILENCE_S_MAX
 from raftpay.config import LimitsConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown
 from raftpay.failover.fence import LeasedFence
-from raftpay.lab.sim.client_history import ClientHistory
-from raftpay.lab.sim.clients import ClientProcess
-from raftpay.lab.sim.lasting_faults import LastingFaults
-from raftpay.lab.sim.node import leader_of
-from raftpay.lab.sim.object_store import EVERYONE, StoreCondition
-from raftpay.lab.sim.runtime import SimSteps
-from raftpay.lab.sim.settings import client_address
-from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Account, CreateAccountResult
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
 from raftpay.server.lifecycle import Lifecycle
+from raftpay_lab.sim.client_history import ClientHistory
+from raftpay_lab.sim.clients import ClientProcess
+from raftpay_lab.sim.lasting_faults import LastingFaults
+from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay_lab.sim.runtime import SimSteps
+from raftpay_lab.sim.settings import client_address
+from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
 from tests.lab.sim.test_self_promotion import ARMED, Sites
 

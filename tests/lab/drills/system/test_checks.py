@@ -6,7 +6,8 @@ from subprocess import CompletedProcess
 import pytest
 from msgspec.structs import replace
 
-from raftpay.lab.drills.system.checks import (
+from raftpay.ledger import AccountRecord, TransferRecord
+from raftpay_lab.drills.system.checks import (
     BookedTransfer,
     SystemEvidence,
     agreement,
@@ -19,9 +20,8 @@ from raftpay.lab.drills.system.checks import (
     reconciled,
     taken_over,
 )
-from raftpay.lab.drills.system.shop import ShopRequest
-from raftpay.lab.drills.verification import SentPayment
-from raftpay.ledger import AccountRecord, TransferRecord
+from raftpay_lab.drills.system.shop import ShopRequest
+from raftpay_lab.drills.verification import SentPayment
 
 
 def write(name, amount, **more):

@@ -7,14 +7,14 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.errors import LocalClusterError
-from raftpay.lab.drills.load import LoadTarget
-from raftpay.lab.drills.report import DrillLog
-from raftpay.lab.drills.system import sites as sites_module
-from raftpay.lab.drills.system.receiver import WebhookReceiver, serving
-from raftpay.lab.drills.system.rehearsal import PaymentSystem, Rehearsal, is_accepted
-from raftpay.lab.drills.system.shop import GatewayAnswer, Shop, classify_reply, order
-from raftpay.lab.drills.system.sites import DrillSites
 from raftpay_cli.root import root
+from raftpay_lab.drills.load import LoadTarget
+from raftpay_lab.drills.report import DrillLog
+from raftpay_lab.drills.system import sites as sites_module
+from raftpay_lab.drills.system.receiver import WebhookReceiver, serving
+from raftpay_lab.drills.system.rehearsal import PaymentSystem, Rehearsal, is_accepted
+from raftpay_lab.drills.system.shop import GatewayAnswer, Shop, classify_reply, order
+from raftpay_lab.drills.system.sites import DrillSites
 
 
 @pytest.mark.medium

@@ -7,7 +7,6 @@ from unittest.mock import ANY
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError
-from raftpay.lab.sim.disk import SimDisk, SimFile
 from raftpay.storage.atomic_files import put_in_place, write_temporary
 from raftpay.storage.fsync import SyncJob
 from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile, _Body, _decode, draw_incarnation
@@ -16,6 +15,7 @@ from raftpay.storage.journal_format import decode_payload, scan_records
 from raftpay.storage.journal_recovery import _Scan, recover
 from raftpay.storage.segment import erase
 from raftpay.storage.superblock import Superblock
+from raftpay_lab.sim.disk import SimDisk, SimFile
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Instead, ReadAs, Returns, Skipped, Unwritten
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final
 
-from raftpay.lab.sim.simulation import SimPlan, check_kinds, simulate
+from raftpay_lab.sim.simulation import SimPlan, check_kinds, simulate
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import taken_out
 

@@ -10,10 +10,10 @@ from raftpay.failover.auto_promotion import AutoPromoter
 from raftpay.failover.fence import Fence, LeasedFence
 from raftpay.failover.standby import StandbyFollower
 from raftpay.failover.takeover import Takeover, longest_lease_s
-from raftpay.lab.sim.backup_scenario import LEASE_S, LEASES, BackupScenario, QuietPeriod, ScenarioEnding, SuspendKind
-from raftpay.lab.sim.object_store import StoreCondition
 from raftpay.lease_clock import LeaseClock
 from raftpay.replica.epochs import Epoch
+from raftpay_lab.sim.backup_scenario import LEASE_S, LEASES, BackupScenario, QuietPeriod, ScenarioEnding, SuspendKind
+from raftpay_lab.sim.object_store import StoreCondition
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Instead, ReadAs, Returns, Skipped
 

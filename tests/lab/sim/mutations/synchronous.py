@@ -8,10 +8,10 @@ from raftpay.backup.catalog import BackupLog
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
-from raftpay.lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
-from raftpay.lab.sim.object_store import StoreCondition
 from raftpay.raft.pysyncobj_state import LEADER
 from raftpay.raft.release_gate import ReleaseGate
+from raftpay_lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
+from raftpay_lab.sim.object_store import StoreCondition
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Returns
 

@@ -1,0 +1,224 @@
+"""Defines the benchmark's named loads (bulk, single, reads and so on), and the clients that send them."""
+
+import asyncio
+import itertools
+import random
+import time
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
+from raftpay.ledger import CreateTransferResult, Transfer
+from raftpay.ledger.types import BATCH_EVENTS_MAX
+from raftpay_lab.bench.results import CallRecorder
+from raftpay_lab.bench.shapes import (
+    CARDS,
+    DRAWN_MIN,
+    MARKETPLACE,
+    MIXED,
+    OrderSource,
+    Shape,
+    ShapedBatch,
+    batches,
+    drawn_sides,
+)
+from raftpay_lab.drills.load import CallSchedule, LoadGenerator, LoadTarget
+from raftpay_lab.drills.verification import wrong_results
+
+PAYERS: Final = 64
+# After handing a batch to the client, wait this long before building the next, so that the sending is not delayed.
+_SENDING_S: Final = 0.002
+# At most this many batches of mixed payments are built in advance, because building many small batches is slow.
+_READY_MAX: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """One named workload of the benchmark: how many clients send which kind of request."""
+
+    name: str
+    title: str
+    # The number of payers. A payer is a task that sends one call at a time.
+    payers: int = 1
+    # The number of transfers in each call.
+    batch: int = 1
+    # If true, each payer has its own connection. Otherwise all share one client, which batches their calls.
+    is_apart: bool = False
+    # If true, the payers look up accounts instead of creating transfers.
+    is_reading: bool = False
+    # Which kinds of payment each batch contains (see shapes.py), or None for plain transfers with short ids.
+    shape: Shape | None = field(default=None, hash=False)
+    # If true, the payers send the requests of a wallet application (see wallet.py).
+    is_wallet: bool = False
+    # The URL of an HTTP gateway for the wallet requests, or "" to use the native client.
+    gateway: str = ""
+
+    @property
+    def has_merchants(self) -> bool:
+        return self.shape is not None or self.is_wallet
+
+    def __str__(self) -> str:
+        return self.title.format(payers=self.payers, batch=f"{self.batch:,}")
+
+
+LOADS: Final = {
+    load.name: load
+    for load in (
+        Load("bulk", "batches of {batch}, {payers} at a time", batch=BATCH_EVENTS_MAX),
+        Load("batches", "batches of {batch}, {payers} at a time", batch=256),
+        Load("tasks", "{payers} tasks on one client", payers=PAYERS),
+        Load("connections", "{payers} connections", payers=PAYERS, is_apart=True),
+        Load("single", "one transfer at a time"),
+        Load("reads", "{payers} tasks read accounts", payers=PAYERS, is_reading=True),
+        Load("cards", "card payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=CARDS),
+        Load("marketplace", "marketplace sales, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MARKETPLACE),
+        Load("mixed", "mixed payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MIXED),
+    )
+}
+# This load is not in LOADS, the default set, so it runs only if the user asks for it by name.
+WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
+
+
+class TransferSource:
+    """Generates transfers with unique ids between random pairs of benchmark accounts."""
+
+    def __init__(self, accounts: int) -> None:
+        ids = map(f"bench:{time.time_ns():x}-%d".__mod__, itertools.count(1))
+        sides = drawn_sides(random.Random(1), accounts, max(DRAWN_MIN, 2 * accounts))
+        self._made = map(Transfer, ids, *sides, itertools.repeat(100))
+
+    def take(self, count: int) -> list[Transfer]:
+        return [next(self._made)] if count == 1 else list(itertools.islice(self._made, count))
+
+
+class _Supply:
+    """Hands out the batches that one task sends. The first `ready` batches are built before the load starts."""
+
+    def __init__(self, source: Iterator[ShapedBatch], ready: int) -> None:
+        self._source, self._ready = source, deque(itertools.islice(source, ready))
+
+    def take(self) -> ShapedBatch:
+        """Return the next batch. If that empties the queue, build another while the cluster handles this one."""
+        self._fill()
+        if len(self._ready) == 1:
+            asyncio.get_running_loop().call_later(_SENDING_S, self._fill)
+        return self._ready.popleft()
+
+    def _fill(self) -> None:
+        if not self._ready:
+            self._ready.append(next(self._source))
+
+
+class MeasuredLoad(LoadGenerator):
+    """A load generator that records the latency and the outcome of every call."""
+
+    def __init__(self, place: LoadTarget, schedule: CallSchedule, payers: int, *, is_apart: bool = False) -> None:
+        super().__init__(place, schedule, payers, is_apart=is_apart)
+        self.record = CallRecorder(schedule)
+
+    @property
+    @abstractmethod
+    def made(self) -> int:
+        """Return how many transfers this load has added to the ledger."""
+
+    async def run(self) -> CallRecorder:
+        """Send calls until time is up, and await their answers. Raises Rejected if a retry cannot help."""
+        await self._generate()
+        for planned_s in self._schedule.missed():
+            self.record.give_up(planned_s)
+        return self.record
+
+    def _note(self, began_s: float, done: int) -> None:
+        self.record.note(began_s, done)
+
+    def _gives_up(self, began_s: float, error: Exception) -> bool:
+        self.record.errors[type(error).__name__] += 1
+        if is_over := self._schedule.is_over():
+            self.record.give_up(began_s)
+        return is_over
+
+
+class BenchPayers(MeasuredLoad):
+    """Sends the transfers or account lookups of one benchmark load.
+
+    `calls_per_s` is the call rate of all sending tasks together. With None, each task calls again as soon as it has its
+    answer. Up to `made_before` transfers (about 200 bytes each) are built before the load starts. Building them during
+    the load would take CPU time from the client, and from nodes on the same machine.
+    """
+
+    def __init__(
+        self,
+        place: LoadTarget,
+        load: Load,
+        accounts: int,
+        *,
+        seconds: float,
+        calls_per_s: float | None = None,
+        made_before: int = 200_000,
+    ) -> None:
+        self._load = load
+        ready = made_before // load.batch if load.batch > 1 else 0
+        if load.shape is None:
+            self._made = TransferSource(accounts)
+            self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
+        else:
+            orders, each = OrderSource(accounts), min(ready, _READY_MAX) // load.payers
+            self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
+        super().__init__(place, CallSchedule(seconds, calls_per_s), load.payers, is_apart=load.is_apart)
+
+    @property
+    def made(self) -> int:
+        return 0 if self._load.is_reading else self.record.done_in_all
+
+    async def _pay(self, client: AsyncClient) -> None:
+        if self._load.shape is not None:
+            return await self._pay_shape(client)
+        call = self._read if self._load.is_reading else self._create
+        while True:
+            transfers = self._ready.pop() if self._ready else self._made.take(self._load.batch)
+            began_s = await self._schedule.turn()
+            if began_s is None:
+                return None
+            # Make the first attempt without the retry helper, whose overhead would add to the measured latency.
+            try:
+                self.record.note(began_s, await call(client, transfers))
+            except (NotCommitted, OutcomeUnknown) as error:
+                if not await self._tries_again(began_s, error):
+                    return None
+                if not await self._run_to_completion(call, client, transfers, began_s):
+                    return None
+
+    async def _pay_shape(self, client: AsyncClient) -> None:
+        supply, last = self._supplies.pop(), None
+        while (began_s := await self._schedule.turn()) is not None:
+            last = supply.take()
+            if not await self._run_to_completion(self._create_checked, client, last, began_s):
+                return
+        if last is not None:
+            # Void the holds that the last batch left open. A failure is harmless, because the holds will expire.
+            with suppress(NotCommitted, OutcomeUnknown):
+                voided = await self._create_checked(client, last.closing())
+                self.record.done_in_all += voided
+
+    async def _create_checked(self, client: AsyncClient, batch: ShapedBatch) -> int:
+        """Send a batch, record any unexpected results, and return how many new transfers the ledger created."""
+        numbers = (await client.create_transfers(batch.transfers)).numbers
+        wrong = wrong_results(numbers, batch.expected)
+        self.record.wrong_results.update(f"{found.wire_name} instead of {due.wire_name}" for found, due in wrong)
+        return (numbers if wrong else batch.expected).count(CreateTransferResult.CREATED)
+
+    async def _create(self, client: AsyncClient, transfers: list[Transfer]) -> int:
+        outcomes = await client.create_transfers(transfers)
+        if outcomes.are_ok:
+            return len(transfers)
+        refused = [outcome.result.wire_name for _, outcome in outcomes.refused()]
+        self.record.errors.update(refused)
+        return len(transfers) - len(refused)
+
+    async def _read(self, client: AsyncClient, transfers: list[Transfer]) -> int:
+        """Look up the debit account of each transfer, and return the number of lookups. No transfer is sent."""
+        return len(await client.lookup_accounts([transfer.debit_account for transfer in transfers]))

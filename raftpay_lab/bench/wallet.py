@@ -1,0 +1,157 @@
+"""A benchmark load that imitates a wallet application: it reads balances and history, and makes holds and purchases.
+
+Every answer is checked. No two tasks share a customer, so each task can predict its customers' balances and history.
+"""
+
+import itertools
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from typing import Final, NamedTuple, Protocol
+
+from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
+from raftpay.ledger import AccountQuery, Transaction, Transfer, TransferFlag
+from raftpay_lab.bench.accounts import FEES, MERCHANTS, PLATFORM, account_id
+from raftpay_lab.bench.loads import Load, MeasuredLoad
+from raftpay_lab.bench.shapes import HOLD_TIMEOUT_S, random_uuids
+from raftpay_lab.drills.load import CallSchedule, LoadTarget
+
+LATEST: Final = 20
+_FEE: Final = 30
+# The ids and amounts of an account's latest transfers, newest first.
+RecentTransfers = list[tuple[str, int]]
+
+
+class WalletBackend(Protocol):
+    """The operations that the wallet load needs, over either the native client or HTTP.
+
+    `write` returns the reason for a refusal, or "" on success. All methods raise the client library's errors.
+    """
+
+    async def balance(self, account: str) -> int: ...
+
+    async def history(self, account: str, count: int) -> RecentTransfers: ...
+
+    async def write(self, event: Transfer | Transaction) -> str: ...
+
+
+class NativeBackend:
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+
+    async def balance(self, account: str) -> int:
+        (found,) = await self._client.lookup_accounts([account])
+        assert found is not None, "the bench has opened it"
+        return found.credits_posted - found.debits_posted
+
+    async def history(self, account: str, count: int) -> RecentTransfers:
+        page = await self._client.account_transfers(AccountQuery(account, limit=count, newest_first=True))
+        return [(one.id, one.amount) for one in page.items]
+
+    async def write(self, event: Transfer | Transaction) -> str:
+        if isinstance(event, Transfer):
+            result = (await self._client.create_transfer(event)).result
+        else:
+            result = (await self._client.create_transaction(event)).result
+        return "" if result.is_ok else result.wire_name
+
+
+class WalletStep(NamedTuple):
+    # A function that sends the request and checks the answer. It returns a description of the mismatch, or "".
+    call: Callable[[], Awaitable[str]]
+    transfers: int = 0
+    # True for the capture of a hold. It is sent even after the run's time is up, so that no hold stays open.
+    is_owed: bool = False
+
+
+class Visit:
+    """Simulates one customer who opens the wallet app, pays by card, buys something, and checks the balance again."""
+
+    def __init__(self, entrance: WalletBackend, customer: str) -> None:
+        self._entrance, self._customer = entrance, customer
+        # The balance and history that the ledger is expected to return next. Each is None until its first read.
+        self._balance: int | None = None
+        self._history: RecentTransfers | None = None
+
+    def steps(self, rng: random.Random) -> Iterator[WalletStep]:
+        customer, merchant, price = self._customer, rng.choice(MERCHANTS), rng.randrange(100, 10_000)
+        hold, capture, sale = random_uuids(3)
+        legs = [
+            Transfer(f"{sale}/0", customer, PLATFORM, price),
+            Transfer(f"{sale}/1", PLATFORM, merchant, price - _FEE),
+            Transfer(f"{sale}/2", PLATFORM, FEES, _FEE),
+        ]
+        held = Transfer(hold, customer, merchant, 2 * price, flags=TransferFlag.PENDING, timeout_s=HOLD_TIMEOUT_S)
+        posted = Transfer(capture, customer, merchant, price, flags=TransferFlag.POST_PENDING, target_id=hold)
+        yield WalletStep(self._see_balance)
+        yield WalletStep(self._see_history)
+        yield WalletStep(lambda: self._write(held, held), 1)
+        yield WalletStep(lambda: self._write(posted, posted), 1, is_owed=True)
+        yield WalletStep(self._see_balance)
+        yield WalletStep(lambda: self._write(Transaction(sale, legs), legs[0]), len(legs))
+        yield WalletStep(self._see_balance)
+        yield WalletStep(self._see_history)
+
+    async def _see_balance(self) -> str:
+        due, self._balance = self._balance, await self._entrance.balance(self._customer)
+        return "" if due in (None, self._balance) else "wrong balance"
+
+    async def _see_history(self) -> str:
+        due, self._history = self._history, await self._entrance.history(self._customer, LATEST)
+        return "" if due in (None, self._history) else "wrong history"
+
+    async def _write(self, event: Transfer | Transaction, debit: Transfer) -> str:
+        if refusal := await self._entrance.write(event):
+            return f"{refusal} instead of created"
+        amount = debit.amount or 0
+        self._history = [(debit.id, amount), *(self._history or ())][:LATEST]
+        if not debit.flags & TransferFlag.PENDING:
+            self._balance = (self._balance or 0) - amount
+        return ""
+
+
+class WalletCustomers(MeasuredLoad):
+    """Runs the wallet load. Its measurements count requests rather than transfers."""
+
+    def __init__(
+        self, place: LoadTarget, load: Load, accounts: int, *, seconds: float, calls_per_s: float | None
+    ) -> None:
+        self._opening: AbstractAsyncContextManager[WalletBackend | None] = nullcontext()
+        if load.gateway:
+            # Import here, before the load's clock starts, because loading the HTTP library is slow.
+            from raftpay_lab.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
+
+            self._opening = gateway_at(load.gateway, place)
+        payers = min(load.payers, accounts)
+        super().__init__(place, CallSchedule(seconds, calls_per_s), payers)
+        self._shares = [range(first, accounts, payers) for first in range(payers)]
+        self._made = 0
+        self._gateway: WalletBackend | None = None
+
+    @property
+    def made(self) -> int:
+        return self._made
+
+    async def _generate(self) -> None:
+        async with self._opening as self._gateway:
+            await super()._generate()
+
+    async def _pay(self, client: AsyncClient) -> None:
+        share, entrance = self._shares.pop(), self._gateway or NativeBackend(client)
+        rng = random.Random(share.start)
+        visits = (Visit(entrance, account_id(rng.choice(share))).steps(rng) for _ in itertools.count())
+        for step in itertools.chain.from_iterable(visits):
+            began_s = await self._schedule.turn()
+            if began_s is None and step.is_owed:
+                # Time is up, but the customer's hold still needs its capture. If that fails, the hold will expire.
+                with suppress(NotCommitted, OutcomeUnknown):
+                    await self._take(client, step)
+            if began_s is None or not await self._run_to_completion(self._take, client, step, began_s):
+                return
+
+    async def _take(self, _: AsyncClient, step: WalletStep) -> int:
+        if wrong := await step.call():
+            self.record.wrong_results[wrong] += 1
+        else:
+            self._made += step.transfers
+        return 1

@@ -1,0 +1,69 @@
+"""Sends the wallet benchmark's requests to an HTTP gateway instead of using the native client."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from raftpay.errors import OutcomeUnknown, Rejected
+from raftpay.ledger import Transaction, Transfer
+from raftpay.wire.tls import client_tls
+from raftpay_lab.drills.load import LoadTarget
+
+
+class HttpBackend:
+    def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
+        self._session, self._url = session, url.rstrip("/")
+
+    async def balance(self, account: str) -> int:
+        return int((await self._send("GET", f"accounts/{account}"))["balance"])
+
+    async def history(self, account: str, count: int) -> list[tuple[str, int]]:
+        page = await self._send("GET", f"accounts/{account}/transfers?limit={count}&newest_first=true")
+        return [(one["id"], int(one["amount"])) for one in page["items"]]
+
+    async def write(self, event: Transfer | Transaction) -> str:
+        if isinstance(event, Transaction):
+            reply = await self._send("PUT", f"transactions/{event.id}", {"legs": list(map(_leg, event.legs))})
+        elif event.target_id:
+            reply = await self._send("POST", f"holds/{event.target_id}/post", {"amount": str(event.amount)}, event.id)
+        else:
+            reply = await self._send("PUT", f"holds/{event.id}", {**_leg(event), "timeout_s": event.timeout_s})
+        return str(reply["code"]) if "happened" in reply else ""
+
+    # The return type is Any because the reply can be any JSON.
+    async def _send(self, method: str, path: str, body: object = None, key: str = "") -> Any:
+        """Send one request, and return its JSON reply. If the ledger refuses a write, return the error body."""
+        url, headers = f"{self._url}/v1/{path}", {"Idempotency-Key": key} if key else None
+        try:
+            async with self._session.request(method, url, json=body, headers=headers) as reply:
+                found = msgspec.json.decode(await reply.read(), type=dict[str, Any])
+        except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
+            raise OutcomeUnknown(f"{url}: {error or 'no reply'}", "Send it again") from error
+        if reply.ok or (body is not None and found.get("happened") == "no"):
+            return found
+        told = f"{url}: {reply.status} {found.get('detail', '')}"
+        raise OutcomeUnknown(told, "Send it again") if found.get("retry") == "same_id" else Rejected(told)
+
+
+@asynccontextmanager
+async def gateway_at(url: str, place: LoadTarget) -> AsyncIterator[HttpBackend]:
+    """Open an HTTP session with the gateway at `url`. Raises Rejected if no gateway answers there."""
+    token = "" if place.certificate is None else client_tls(place.certificate).token
+    async with aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0),
+        headers={"Authorization": f"Bearer {token}"} if token else None,
+        timeout=aiohttp.ClientTimeout(place.deadline_s),
+    ) as session:
+        gateway = HttpBackend(session, url)
+        try:
+            await gateway._send("GET", "units")
+        except OutcomeUnknown as error:
+            raise Rejected(f"no gateway answers ({error.args[0]}): name this cluster's with --gateway") from error
+        yield gateway
+
+
+def _leg(leg: Transfer) -> dict[str, object]:
+    return {"debit_account": leg.debit_account, "credit_account": leg.credit_account, "amount": str(leg.amount)}

@@ -1,0 +1,318 @@
+"""Implements `raftpay drill faults`, which injects fault after fault into a local cluster of real processes under load.
+
+Each fault lasts for a while and is then repaired, after which payments must continue. At the end every node must have
+every acknowledged payment. A seed determines the faults and their victims, but timing still varies from run to run.
+"""
+
+import contextlib
+import os
+import random
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftpay.atomic_file import replace_atomically
+from raftpay.client import Client
+from raftpay.config import render_local
+from raftpay.errors import ClientError
+from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState
+from raftpay.local.ports import free_pairs
+from raftpay_lab.charts.timeline import TimeSpan, gap_around
+from raftpay_lab.drills import clocks, namespaces
+from raftpay_lab.drills.cluster_loss import nodes_of
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.namespaces import NetworkPartitions
+from raftpay_lab.drills.node_loss import wait_rebuilt
+from raftpay_lab.drills.report import DrillLog, InjectedFault, payments
+from raftpay_lab.drills.verification import finding, ledger_size, verify_ledger
+
+KINDS: Final = {
+    "kill": "a node is killed (SIGKILL) and started again",
+    "pause": "a node hangs (SIGSTOP) and continues",
+    "blackout": "all nodes are killed at once and started again",
+    "wipe": "a node is killed and loses its disk; it rebuilds itself from the others",
+    "clock": "a node's clock jumps by up to 400 days, and back",
+    "cut": "a node's network fails: wholly, in one direction, or for short moments",
+    "full": "a node's disk is full to the last byte",
+    "all-full": "all disks are full; reads must go on, also without the leader and after a restart of all nodes",
+}
+# The disk faults need a private file system for each node, and `cut` needs a private network.
+DISK_KINDS: Final = ("full", "all-full")
+ISOLATED_KINDS: Final = ("cut", *DISK_KINDS)
+CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
+# A fault lasts for a random number of seconds in this range, which is long enough to affect the clients.
+_LASTS_S: Final = (0.2, 2.5)
+# A disk stays full for this many payments, enough to make the node's journal need more space. If the full node is the
+# leader, payments stall, and the fault ends after _FULL_LASTS_MAX_S instead.
+_PAID_WHILE_FULL: Final = 30_000
+_FULL_LASTS_MAX_S: Final = 6.0
+_FILL_TIMEOUT_S: Final = 120.0
+_REBUILD_TIMEOUT_S: Final = 150.0
+
+
+class LocalFaultInjector:
+    """Injects one fault at a time into a local cluster, and repairs it.
+
+    `clocks` is the folder of the files from which the nodes read their clock offsets.
+    """
+
+    def __init__(
+        self, cluster: LocalCluster, payers: Payers, rng: random.Random, *, hosts: dict[str, str], clocks: Path
+    ) -> None:
+        self._cluster, self._payers, self._rng = cluster, payers, rng
+        self._cuts, self._clocks = NetworkPartitions(hosts), clocks
+        # Describes each occasion on which full disks made the ledger unreadable.
+        self.unread: list[str] = []
+
+    def strike(self, kind: str) -> str:
+        """Inject and later repair a fault of this kind, and return its victim. At least half aim at the leader."""
+        leader = self._cluster.leader()
+        victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
+        inject = {
+            "kill": self._kill,
+            "pause": self._pause,
+            "blackout": self._blackout,
+            "wipe": self._wipe,
+            "clock": self._shift_clock,
+            "cut": self._cut,
+            "full": self._fill,
+            "all-full": self._fill_all,
+        }[kind]
+        inject(victim)
+        if kind in ("blackout", "all-full"):
+            return "all nodes"
+        return f"{victim}, the leader" if victim == leader else victim
+
+    def _last(self) -> None:
+        time.sleep(self._rng.uniform(*_LASTS_S))
+
+    def _start(self, victim: str) -> None:
+        self._cluster.start_node(victim)
+        self._cluster.wait_answer(victim)
+
+    def _kill(self, victim: str) -> None:
+        self._cluster.kill(victim)
+        self._last()
+        self._start(victim)
+
+    def _pause(self, victim: str) -> None:
+        self._cluster.pause(victim)
+        self._last()
+        self._cluster.resume(victim)
+
+    def _blackout(self, _victim: str) -> None:
+        names = self._cluster.names
+        for name in self._rng.sample(names, len(names)):
+            self._cluster.kill(name)
+        self._last()
+        for name in self._rng.sample(names, len(names)):
+            self._cluster.start_node(name)
+        self._cluster.wait_ready()
+
+    def _wipe(self, victim: str) -> None:
+        """Kill a node and delete its data. Wait until it is rebuilt, or the next fault could cost the quorum."""
+        self._cluster.kill(victim)
+        shutil.rmtree(self._cluster.config.node(victim).data)
+        self._last()
+        self._start(victim)
+        wait_rebuilt(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
+
+    def _shift_clock(self, victim: str) -> None:
+        """Shift one node's clock for a while. Only one, because the cluster trusts the majority of its clocks."""
+        size_s = self._rng.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
+        self._set_clock(victim, self._rng.uniform(-size_s, size_s))
+        self._last()
+        self._set_clock(victim, 0.0)
+
+    def _set_clock(self, victim: str, ahead_s: float) -> None:
+        with replace_atomically(self._clocks / victim) as file:
+            file.write(b"%d" % (ahead_s * 1e9))
+
+    def _cut(self, victim: str) -> None:
+        how = self._rng.choice([self._cuts.isolate, self._cut_one_way, self._lose_some])
+        how(victim)
+        self._last()
+        self._cuts.heal()
+
+    def _cut_one_way(self, victim: str) -> None:
+        """Drop all packets in one direction between the victim and a random subset of the other nodes."""
+        others = [name for name in self._cluster.names if name != victim]
+        is_outward = self._rng.random() < 0.5
+        for other in self._rng.sample(others, self._rng.randint(1, len(others))):
+            self._cuts.cut(*((victim, other) if is_outward else (other, victim)))
+
+    def _lose_some(self, victim: str) -> None:
+        """Drop the victim's packets in a series of short bursts."""
+        for _ in range(self._rng.randint(5, 15)):
+            self._cut_one_way(victim)
+            time.sleep(self._rng.uniform(0.002, 0.05))
+            self._cuts.heal()
+            time.sleep(self._rng.uniform(0.01, 0.1))
+
+    def _fill(self, victim: str) -> None:
+        with self._filled([victim]):
+            self._payers.wait_for_more(_PAID_WHILE_FULL, at_most_s=_FULL_LASTS_MAX_S)
+        # A node is right to stop itself after some disk errors, so restart it rather than fail the drill.
+        if self._cluster.state(victim) is NodeState.DIED:
+            self._start(victim)
+
+    def _fill_all(self, _victim: str) -> None:
+        cluster = self._cluster
+        # Let all nodes catch up first, because a lagging node with a full disk could not follow a new leader.
+        index = cluster.wait_answer(cluster.wait_leader()).commit_index
+        cluster.wait(
+            lambda: all(cluster.wait_answer(name).applied_index >= index for name in cluster.names) or None,
+            _FILL_TIMEOUT_S,
+            "a node does not catch up",
+        )
+        with self._filled(cluster.names):
+            leader = cluster.wait(self._refusing, _FILL_TIMEOUT_S, "no leader says that disks are full", pause_s=0.1)
+            self._read("once they were full")
+            cluster.kill(leader)
+            self._read("without the leader")
+            for name in cluster.names:
+                if name != leader:
+                    cluster.kill(name)
+            for name in cluster.names:
+                self._top_up(name)
+                cluster.start_node(name)
+            self._read("after a restart")
+        cluster.wait_ready()
+
+    def _refusing(self) -> str | None:
+        """Return the leader's name if it refuses writes because the disks are full, or else None.
+
+        Each call first fills the disks again, because a snapshot may have freed some space.
+        """
+        for name in self._cluster.names:
+            self._top_up(name)
+            status = self._cluster.probe(name)
+            if status and "are full" in status.refusal and status.applied_index == status.last_index:
+                return name
+        return None
+
+    def _read(self, when: str) -> None:
+        try:
+            with Client(self._cluster.addresses) as client:
+                if not all(client.lookup_accounts(self._payers.accounts)):
+                    self.unread.append(f"{when}: an account is missing")
+        except ClientError as error:
+            self.unread.append(f"{when}: {error}")
+
+    @contextlib.contextmanager
+    def _filled(self, names: Sequence[str]) -> Iterator[None]:
+        try:
+            for name in names:
+                self._top_up(name)
+            yield
+        finally:
+            for name in names:
+                self._filler(name).unlink(missing_ok=True)
+
+    def _top_up(self, name: str) -> None:
+        """Fill the node's private file system to the last byte."""
+        with self._filler(name).open("ab", buffering=0) as file:
+            for size_bytes in (1 << 16, 1):
+                with contextlib.suppress(OSError):
+                    while True:
+                        file.write(bytes(size_bytes))
+
+    def _filler(self, name: str) -> Path:
+        disk = self._cluster.config.node(name).data.parent
+        if not disk.is_mount():
+            raise AssertionError(f"{disk} is not a file system of the drill's")
+        return disk / "filler"
+
+
+# This many payments must succeed between two faults.
+_PAID_BETWEEN: Final = 200
+_DISK_MB: Final = 512
+# With small journal segments, a node soon needs more space and so notices a full disk. Frequent snapshots keep the
+# journal from filling the disk for good, and force a wiped node to fetch a snapshot.
+_SETTINGS: Final = (
+    "[journal]\nsegment_bytes = 1048576\nreserve_bytes = 1048576\n"
+    "[snapshot]\nlog_bytes_max = 8388608\ntail_bytes = 1048576\n"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class FaultsOptions:
+    kinds: Sequence[str]
+    # How long the drill runs. Each kind of fault is injected at least once, however short this is.
+    minutes: float
+    nodes: int
+    seed: int
+
+
+def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
+    """Run the fault drill on a new cluster in this folder. Any of ISOLATED_KINDS needs `enter_namespaces` first."""
+    rng, end_at = random.Random(options.seed), time.monotonic() + options.minutes * 60
+    hosts = _write_config(folder, options)
+    (folder / "clocks").mkdir()
+    environment = {
+        # Python then loads clocks/sitecustomize.py in each node, which lets the drill shift that node's clock.
+        "PYTHONPATH": os.pathsep.join([*clocks.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
+        CLOCKS_VARIABLE: str(folder / "clocks"),
+    }
+    cluster = LocalCluster(folder, is_new=True, environment=environment)
+    with _disks(folder, list(hosts) if {*DISK_KINDS} & {*options.kinds} else []), cluster:
+        cluster.wait_ready()
+        drill_log.cluster_id = cluster.config.cluster_id
+        with Payers(cluster.addresses) as payers:
+            drill_log.acks = payers.acks
+            strikes = LocalFaultInjector(cluster, payers, rng, hosts=hosts, clocks=folder / "clocks")
+            left = list[str]()
+            payers.wait_for_more(_PAID_BETWEEN)
+            while left or not drill_log.strikes or time.monotonic() < end_at:
+                left = left or rng.sample(options.kinds, len(options.kinds))
+                kind = left.pop()
+                began_at = time.monotonic()
+                victim = strikes.strike(kind)
+                payers.wait_for_more(_PAID_BETWEEN)
+                lasted = TimeSpan(began_at, time.monotonic())
+                silence = gap_around(payers.acks, lasted)
+                drill_log.strikes.append(
+                    InjectedFault(kind, victim, lasted, 0.0 if silence is None else silence.length_s)
+                )
+                say(f"{kind:<9}{victim:<15} longest time without a payment {drill_log.strikes[-1].silence_s:5.2f} s")
+            payers.finish()
+            for name in cluster.names:
+                cluster.wait_answer(name)
+            say(f"{payers.sent:,} payments answered; looking for each of them on every node")
+            verdict = verify_ledger(nodes_of(cluster), payers)
+            drill_log.findings += verdict.findings
+            if "all-full" in options.kinds:
+                said = "also without the leader, and after a restart"
+                drill_log.findings.append(finding("full disks left the ledger readable", strikes.unread, said))
+            drill_log.lost = payments(payers, verdict.missing)
+            drill_log.ledger = ledger_size(cluster.addresses[0])
+        cluster.kill_all()
+
+
+def _write_config(folder: Path, options: FaultsOptions) -> dict[str, str]:
+    """Write a cluster configuration that suits the chosen faults, and return each node's peer IP address."""
+    has_network = not {*options.kinds}.isdisjoint(ISOLATED_KINDS)
+    ports = free_pairs(options.nodes)
+    text = render_local(cluster_id="drill", ports=ports)
+    hosts: dict[str, str] = {}
+    for number, (peer_port, _) in enumerate(ports, start=1):
+        hosts[f"n{number}"] = host = f"127.0.0.1{number if has_network else ''}"
+        text = text.replace(f'peer = "127.0.0.1:{peer_port}"', f'peer = "{host}:{peer_port}"')
+        # The node's folder may be a mount point, so the data goes into a subfolder that can be deleted.
+        text = text.replace(f'data = "n{number}"', f'data = "n{number}/data"')
+        (folder / f"n{number}").mkdir()
+    (folder / CONFIG_NAME).write_text(text + _SETTINGS)
+    return hosts
+
+
+@contextlib.contextmanager
+def _disks(folder: Path, names: Sequence[str]) -> Iterator[None]:
+    """Mount a small private file system for each named node, and unmount them all when the context ends."""
+    with contextlib.ExitStack() as mounted:
+        for name in names:
+            namespaces.mount_small_disk(folder / name, size_mb=_DISK_MB)
+            mounted.callback(namespaces.unmount, folder / name)
+        yield

@@ -1,0 +1,288 @@
+"""Defines the report of a drill, with the figures that an auditor asks for, and computes it from a `DrillLog`.
+
+The field names of the Structs are part of the format of report.json: add new fields, but never rename one.
+"""
+
+import datetime
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+import raftpay
+from raftpay.local.timeline import ACTION, ClusterEvent, event_order
+from raftpay_lab.charts.timeline import (
+    Ack,
+    Band,
+    ChartMark,
+    MarkKind,
+    Series,
+    TimeSpan,
+    bucket_for,
+    gap_around,
+    longest_gap,
+    p50_by_second,
+    throughput,
+)
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.verification import DrillFinding, LedgerSize
+
+FORMAT_VERSION: Final = 1
+# If the ledger could not be read at all, the report gets a failed finding with this text as its claim.
+NOT_CHECKED: Final = "the ledger could be checked"
+_BUCKETS_MAX: Final = 200
+# The chart labels at most this many events, because more labels would crowd out the plot.
+_EVENT_MARKS_MAX: Final = 8
+
+
+class RecoveryTimes(Struct, frozen=True, kw_only=True):
+    """The seconds from the disaster to each step of the recovery. A step that the drill does not include is None."""
+
+    # The time until a program that monitors the cluster noticed the disaster.
+    detected_s: float | None = None
+    # The time until the recovery was started.
+    decided_s: float | None = None
+    # The time until the cluster answered again.
+    restored_s: float | None = None
+    # The time until the next payment was acknowledged.
+    first_payment_s: float | None = None
+    # The time until the ledger had as many copies as before.
+    redundant_s: float | None = None
+
+
+class PaymentSums(Struct, frozen=True):
+    """A number of payments, and their total amount by currency in minor units."""
+
+    count: int
+    sums: dict[str, int]
+
+
+class InjectedFault(Struct, frozen=True):
+    """One fault that a drill injected, and the outage that it caused."""
+
+    kind: str
+    node: str
+    # The period from the injection until everything was repaired.
+    lasted: TimeSpan
+    # The longest time without an acknowledged payment, during or right around the fault.
+    silence_s: float
+
+
+class GrayCase(Struct, frozen=True, kw_only=True):
+    """The measurements for one slowed node in `raftpay drill gray`.
+
+    Times are in seconds since the slowdown began, or None if the event never happened.
+    """
+
+    kind: str
+    # Whether the slowed node was the leader or a follower.
+    role: str
+    node: str
+    # Describes the slowdown in words.
+    sickness: str
+    lasted: TimeSpan
+    # The time until `raftpay doctor` reported any new finding.
+    detected_s: float | None
+    # The time until `raftpay doctor` named this node and the right cause.
+    diagnosed_s: float | None
+    # The time until another node became the leader.
+    handed_over_s: float | None
+    leader_changes: int
+    # The time until the p50 latency was back within twice its baseline, or 0 if it never rose that far.
+    healed_s: float | None
+    # The p50 latency before the slowdown, from the slowdown until recovery, and at the end with the node still slow.
+    before_ms: float | None
+    during_ms: float | None
+    after_ms: float | None
+    # The false findings of `raftpay doctor`: any that it reported before the slowdown, or about another node.
+    wrong: list[str]
+
+    @property
+    def name(self) -> str:
+        return f"{self.kind} on the {self.role}"
+
+
+class DrillReport(Struct, frozen=True, kw_only=True):
+    """The complete report of a drill, as it is written to report.json.
+
+    Times in seconds count from the first acknowledged payment, or from the disaster if that came first. The times in
+    `recovery` always count from the disaster.
+    """
+
+    # The drill's name on the command line.
+    drill: str
+    # A sentence that says what the drill did.
+    scope: str
+    # Whether the drill ran on a cluster in use, rather than on a test cluster.
+    is_live: bool
+    cluster_id: str
+    nodes: int
+    # The start time, in ISO 8601 format.
+    began_at: str
+    seconds: float
+    is_good: bool
+    findings: list[DrillFinding]
+    recovery: RecoveryTimes | None = None
+    strikes: list[InjectedFault] = []
+    cases: list[GrayCase] = []
+    # The p50 latency of each second, or None for a second without answers. Only the gray-failure drill fills this.
+    p50_ms: list[float | None] = []
+    acknowledged: int
+    # The payments that were unanswered, or not yet safely stored, when the disaster struck.
+    at_risk: PaymentSums
+    # The payments that were acknowledged but missing from the ledger afterwards.
+    lost: PaymentSums
+    # How long before the disaster the oldest lost payment was acknowledged, or 0 if none was lost.
+    lost_age_s: float = 0.0
+    # The time without an acknowledged payment: around the disaster if there was exactly one, else the longest gap.
+    outage_s: float
+    marks: list[ChartMark]
+    bands: list[Band]
+    payments: Series
+    # The URL of the backup, or "" if the drill used none.
+    target: str = ""
+    operator: str = ""
+    host: str = ""
+    # The ledger's size at the disaster, or at the end of a drill with many faults. None if it was not measured.
+    ledger: LedgerSize | None = None
+    release: str = raftpay.__version__
+    format_version: int = FORMAT_VERSION
+    # Only `raftpay local load` fills `events` (its timeline) and `unchecked` (nodes down or behind at the end).
+    events: list[ClusterEvent] = []
+    unchecked: list[str] = []
+
+    @property
+    def is_checked(self) -> bool:
+        return all(finding.claim != NOT_CHECKED for finding in self.findings)
+
+
+@dataclass(slots=True)
+class DrillLog:
+    """Collects what a drill observes while it runs. All moments come from the monotonic clock."""
+
+    drill: str
+    scope: str
+    cluster_id: str = ""
+    nodes: int = 3
+    is_live: bool = False
+    # How many payments the drill waits for between its phases, such as before the disaster and after the recovery.
+    step: int = 500
+    began: datetime.datetime = field(default_factory=lambda: datetime.datetime.now(tz=datetime.UTC))
+    # The moment of the disaster, or None in a drill with many faults.
+    struck_at: float | None = None
+    disaster: str = ""
+    # The moment of each recovery step, keyed by the field name in `RecoveryTimes` without its `_s` suffix.
+    moments: dict[str, float] = field(default_factory=dict)
+    strikes: list[InjectedFault] = field(default_factory=list)
+    # The cases of `raftpay drill gray`. Their times count from the first entry of `acks`, not by the monotonic clock.
+    cases: list[GrayCase] = field(default_factory=list)
+    acks: list[Ack] = field(default_factory=list)
+    findings: list[DrillFinding] = field(default_factory=list)
+    at_risk: PaymentSums = field(default_factory=lambda: PaymentSums(0, {}))
+    lost: PaymentSums = field(default_factory=lambda: PaymentSums(0, {}))
+    lost_age_s: float = 0.0
+    target: str = ""
+    operator: str = ""
+    host: str = ""
+    ledger: LedgerSize | None = None
+    # Unlike the other moments, the times of these events come from the wall clock.
+    events: list[ClusterEvent] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
+
+
+# Maps each step of a recovery to the label of its row below the chart.
+_PHASES: Final = {
+    "detected": "detected",
+    "decided": "decided",
+    "restored": "restored",
+    "first_payment": "paying",
+    "redundant": "redundant",
+}
+
+
+def conclude(drill_log: DrillLog) -> DrillReport:
+    """Compute a drill's report from what the drill observed."""
+    acks = sorted(drill_log.acks, key=lambda ack: ack.at_s)
+    starts = [ack.at_s for ack in acks[:1]] + ([] if drill_log.struck_at is None else [drill_log.struck_at])
+    zero = min(starts, default=0.0)
+    wall_zero = time.time() - time.monotonic() + zero
+    events = [replace(one, time_s=one.time_s - wall_zero) for one in sorted(drill_log.events, key=event_order)]
+    acks = [Ack(ack.at_s - zero, ack.payments, ack.latency_s) for ack in acks]
+    recovery, marks, bands = None, list[ChartMark](), list[Band]()
+    if (struck_at := drill_log.struck_at) is not None:
+        since = {name: at - struck_at for name, at in drill_log.moments.items()}
+        recovery = RecoveryTimes(**{f"{name}_s": since.get(name) for name in _PHASES})
+        struck_s = struck_at - zero
+        marks.append(ChartMark(MarkKind.KILLED, struck_s, drill_log.disaster))
+        if (paid_s := recovery.first_payment_s) is not None:
+            marks.append(ChartMark(MarkKind.CAUGHT_UP, struck_s + paid_s, "first payment"))
+        bands = [
+            Band(_PHASES[phase], [TimeSpan(struck_s, struck_s + after_s)])
+            for phase, after_s in sorted(since.items(), key=lambda one: one[1])
+        ]
+    strikes = [
+        InjectedFault(one.kind, one.node, TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
+        for one in drill_log.strikes
+    ]
+    bands += _fault_bands([*strikes, *drill_log.cases])
+    end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
+    return DrillReport(
+        drill=drill_log.drill,
+        scope=drill_log.scope,
+        is_live=drill_log.is_live,
+        cluster_id=drill_log.cluster_id,
+        nodes=drill_log.nodes,
+        began_at=drill_log.began.isoformat(timespec="seconds"),
+        seconds=(datetime.datetime.now(tz=datetime.UTC) - drill_log.began).total_seconds(),
+        is_good=all(finding.is_good for finding in drill_log.findings),
+        findings=drill_log.findings,
+        recovery=recovery,
+        strikes=strikes,
+        cases=drill_log.cases,
+        p50_ms=p50_by_second(acks) if drill_log.cases else [],
+        acknowledged=sum(ack.payments for ack in acks),
+        at_risk=drill_log.at_risk,
+        lost=drill_log.lost,
+        lost_age_s=drill_log.lost_age_s,
+        outage_s=_outage_s(acks, marks),
+        marks=marks + _event_marks(events, end_s),
+        bands=bands,
+        payments=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
+        target=drill_log.target,
+        operator=drill_log.operator,
+        host=drill_log.host,
+        ledger=drill_log.ledger,
+        events=events,
+        unchecked=drill_log.unchecked,
+    )
+
+
+def _event_marks(events: Sequence[ClusterEvent], end_s: float) -> list[ChartMark]:
+    """Return chart marks for the tester's latest actions, and for the elections too if there is room."""
+    shown = [event for event in events if 0 <= event.time_s <= end_s]
+    marks = [ChartMark(MarkKind.STARTED, one.time_s, one.text.partition(":")[0]) for one in shown if one.kind == ACTION]
+    elected = [ChartMark(MarkKind.ELECTED, one.time_s, f"{one.node} elected") for one in shown if one.kind == "elected"]
+    return marks + elected if len(marks + elected) <= _EVENT_MARKS_MAX else marks[-_EVENT_MARKS_MAX:]
+
+
+def _fault_bands(faults: Sequence[InjectedFault | GrayCase]) -> list[Band]:
+    kinds = dict.fromkeys(one.kind for one in faults)
+    return [Band(kind, [one.lasted for one in faults if one.kind == kind]) for kind in kinds]
+
+
+def _outage_s(acks: Sequence[Ack], marks: Sequence[ChartMark]) -> float:
+    """Return the outage's length. With a single disaster, `marks` has the disaster and the first payment after it."""
+    if len(marks) == 2 and all(ack.at_s > marks[0].at_s for ack in acks[:1]):
+        # No payment preceded the disaster, so the outage runs from the disaster to the first payment.
+        return marks[1].at_s - marks[0].at_s
+    gap = gap_around(acks, TimeSpan(marks[0].at_s, marks[1].at_s)) if len(marks) == 2 else longest_gap(acks)
+    return 0.0 if gap is None else gap.length_s
+
+
+def payments(payers: Payers, numbers: Iterable[int]) -> PaymentSums:
+    """Return the count and the total amount of the payers' transfers with these numbers."""
+    amounts = [payers.transfer(number).amount or 0 for number in numbers]
+    return PaymentSums(len(amounts), {payers.currency: sum(amounts)} if amounts else {})

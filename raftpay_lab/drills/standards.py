@@ -1,0 +1,102 @@
+"""Compares a drill's measurements with what disaster-recovery standards such as DORA and GB/T 20988 require.
+
+The standards also cover sites, staff and documents, which a drill cannot assess. So the texts say that figures
+"correspond" to a level, and never that they comply with it.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from raftpay_lab.drills.report import DrillReport
+
+_MINUTE_S: Final = 60.0
+_HOUR_S: Final = 3600.0
+# The longest recovery time (RTO) that the standard GB/T 20988 allows at level 5, in both of its editions.
+_LEVEL_5_S: Final = 2 * _HOUR_S
+# Only these drills are rated against a standard's levels, because only they lose a whole site without warning.
+_DISASTERS: Final = ("site", "promote", "restore")
+# These drills move the payments to another cluster.
+_SWITCHING: Final = ("switch", "promote")
+_NO_DISASTER: Final = "No site was lost in this drill, so it shows no level. Run raftpay drill site, promote or restore"
+
+
+class StandardRow(NamedTuple):
+    """One requirement of a standard, together with what the drill measured for it."""
+
+    standard: str
+    asks: str
+    measured: str
+
+
+def answers(report: DrillReport) -> Iterator[StandardRow]:
+    """Yield the rows of the standards table for a drill that passed."""
+    outage_s, lost_s = report.outage_s, report.lost_age_s
+    is_top = outage_s < 6 * _HOUR_S and lost_s < 15 * _MINUTE_S
+    yield StandardRow(
+        "GB/T 20988-2025",
+        "Level 6: RTO of minutes, RPO 0, a remote cluster. Level 5: RTO up to 2 h, RPO up to 30 min",
+        _rated(report, f"figures correspond to {_level(report)}"),
+    )
+    yield StandardRow(
+        "JR/T 0044-2008",
+        "Top class: RTO under 6 h, RPO under 15 min; a drill every year",
+        _rated(report, f"figures {'correspond' if is_top else 'do not correspond'} to the top class"),
+    )
+    yield StandardRow(
+        "PFMI, principle 17",
+        "Critical systems resume within 2 h; settlement by the end of the day; a second site",
+        _rated(report, f"payments resumed {'within' if outage_s <= 2 * _HOUR_S else 'later than'} 2 h"),
+    )
+    yield StandardRow("DORA, articles 11(6), 24(6)", "Yearly tests, switch-over included", _switched(report))
+    yield StandardRow(
+        "DORA, article 12", "Restores are tested, on segregated systems, and reconciled", _restored(report)
+    )
+    yield StandardRow(
+        "DORA, article 18(1)",
+        "Of an incident: transactions affected, duration, loss of data",
+        f"{report.at_risk.count:,} affected, {seconds(outage_s)}, {report.lost.count:,} lost",
+    )
+
+
+def _rated(report: DrillReport, rating: str) -> str:
+    if report.drill == "system":
+        return "This drill stalls the backup and pauses for its checks, so it shows no level. Run raftpay drill promote"
+    if report.drill not in _DISASTERS:
+        return _NO_DISASTER
+    where = "Your backup, restored on one machine" if report.is_live else "A test cluster, all sites on one machine"
+    return f"{where}. RTO {seconds(report.outage_s)}, RPO {seconds(report.lost_age_s)}: {rating}"
+
+
+def _level(report: DrillReport) -> str:
+    # GB/T 20988 level 6 requires zero loss and a short outage. Only the `site` drill guarantees zero loss. The others
+    # use an asynchronous backup, so losing nothing there is luck.
+    if report.drill == "site" and report.lost.count == 0 and report.outage_s < _HOUR_S:
+        return "level 6"
+    return "level 5" if report.outage_s <= _LEVEL_5_S and report.lost_age_s <= 30 * _MINUTE_S else "a level below 5"
+
+
+def _switched(report: DrillReport) -> str:
+    if report.drill in _SWITCHING and report.is_live:
+        return "This drill switched your cluster over"
+    rehearsed = "Rehearsed on test clusters only" if report.drill in _SWITCHING else "Not shown"
+    return f"{rehearsed}. Run raftpay drill switch --live"
+
+
+def _restored(report: DrillReport) -> str:
+    if report.drill == "restore" and report.is_live:
+        return (
+            f"Your backup was restored on {report.host or 'one machine'} and compared with the original. The drill "
+            "cannot tell whether that machine is segregated from production"
+        )
+    rehearsed = "Rehearsed on one machine, with a test cluster" if report.drill == "restore" else "Not shown"
+    return f"{rehearsed}. Run raftpay drill restore --live on a segregated machine"
+
+
+def seconds(value: float) -> str:
+    """Format a measured duration with a sensible precision, such as 85 ms, 2.31 s or 14 min 5 s."""
+    if 0 < value < 0.9995:
+        return f"{value * 1000:.0f} ms"
+    if value < _MINUTE_S:
+        return f"{value:.2f} s" if value else "0 s"
+    minutes, rest = divmod(round(value), 60)
+    return f"{minutes} min {rest} s"

@@ -1,0 +1,89 @@
+"""The system drill's webhook receiver, which tracks transfers by following docs/develop/events.md#the-rule."""
+
+import base64
+import hmac
+import json
+import secrets
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from raftpay.local.ports import LOOPBACK
+from raftpay_lab.drills.system.checks import BookedTransfer
+from raftpay_lab.drills.system.shop import CURRENCY
+
+
+class WebhookReceiver:
+    """Verifies signed webhooks and records their transfers, as a user's application would."""
+
+    def __init__(self) -> None:
+        self._key = secrets.token_bytes(32)
+        self.secret = f"whsec_{base64.b64encode(self._key).decode()}"
+        # Maps the cursor of each handled event to its sequence number and the transfer recorded for it.
+        self._handled: dict[str, tuple[int, BookedTransfer | None]] = {}
+        self._changed = threading.Condition()
+
+    @property
+    def bookings(self) -> list[BookedTransfer]:
+        with self._changed:
+            return [booking for _, booking in self._handled.values() if booking is not None]
+
+    def wait_for(self, transfer_id: str, timeout_s: float) -> bool:
+        """Wait until a webhook has reported this transfer. Return False on timeout."""
+        with self._changed:
+            return self._changed.wait_for(lambda: any(one.id == transfer_id for one in self.bookings), timeout_s)
+
+    def handle(self, event: Mapping[str, Any]) -> None:  # Any: an event is arbitrary JSON
+        with self._changed:
+            if event["cursor"] in self._handled:
+                return
+            if event["kind"] == "ledger.rewound":
+                self._handled = {cursor: one for cursor, one in self._handled.items() if one[0] <= event["sequence"]}
+            self._handled[event["cursor"]] = event["sequence"], self._booking(event["kind"], event.get("transfer"))
+            self._changed.notify_all()
+
+    def _booking(self, kind: str, transfer: Mapping[str, str] | None) -> BookedTransfer | None:
+        if transfer is None or transfer["currency"] != CURRENCY:
+            return None
+        amount = int(transfer["amount"])
+        moved, held = (0, amount) if kind == "hold.placed" else (0 if kind == "hold.voided" else amount, 0)
+        if kind in ("hold.posted", "hold.voided"):
+            held = -sum(one.held for one in self.bookings if one.id == transfer["target_id"])
+        return BookedTransfer(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
+
+    def take(self, headers: Mapping[str, str], body: bytes) -> int:
+        """Handle a webhook if its signature is valid, and return the HTTP status of the reply."""
+        signed = f"{headers.get('webhook-id')}.{headers.get('webhook-timestamp')}.".encode() + body
+        signature = base64.b64encode(hmac.digest(self._key, signed, "sha256")).decode()
+        if f"v1,{signature}" not in headers.get("webhook-signature", "").split():
+            return 401
+        self.handle(json.loads(body)["data"])
+        return 204
+
+
+@contextmanager
+def serving(receiver: WebhookReceiver) -> Iterator[str]:
+    """Serve the receiver over HTTP for the duration of the context, whose value is the receiver's URL."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def handle(self) -> None:
+            # The drill kills relays at any moment, so broken connections are expected.
+            with suppress(ConnectionError):
+                super().handle()
+
+        def do_POST(self) -> None:
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            self.send_response_only(receiver.take(headers, self.rfile.read(int(headers.get("content-length", 0)))))
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    with ThreadingHTTPServer((LOOPBACK, 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, name="raftpay-receiver", daemon=True).start()
+        try:
+            yield f"http://{LOOPBACK}:{server.server_port}/"
+        finally:
+            server.shutdown()

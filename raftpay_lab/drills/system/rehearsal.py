@@ -1,0 +1,281 @@
+"""The runbook steps and the checks that the disasters of the system drill share."""
+
+import json
+import random
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import duckdb
+from msgspec.structs import replace
+
+from raftpay.admin.check import check_ledgers
+from raftpay.errors import LocalClusterError
+from raftpay.ledger import TransferRecord
+from raftpay_lab.charts.timeline import TimeSpan, longest_gap
+from raftpay_lab.drills.cluster_loss import nodes_of
+from raftpay_lab.drills.load import LoadTarget
+from raftpay_lab.drills.report import DrillLog, InjectedFault, PaymentSums
+from raftpay_lab.drills.system.checks import BookedTransfer, SystemEvidence, agreement, all_listed, lacking, reconciled
+from raftpay_lab.drills.system.receiver import WebhookReceiver, serving
+from raftpay_lab.drills.system.shop import (
+    CURRENCY,
+    DISPUTES,
+    FEES,
+    ISO_PATH,
+    GatewayAnswer,
+    Shop,
+    ShopRequest,
+    classify_reply,
+    fetch,
+)
+from raftpay_lab.drills.system.sites import (
+    CLUSTER_ID,
+    SITE_TIMEOUT_S,
+    AutomationTimes,
+    DrillSite,
+    DrillSites,
+    wait_until,
+)
+from raftpay_lab.drills.verification import DrillFinding, SentPayment, finding, ledger_size, same_ledger
+
+# `raftpay status` is polled only this often, because each poll starts a process.
+_STATUS_EVERY_S: Final = 4.0
+_ROWS: Final = "SELECT id, debit_account, credit_account, moved, held FROM read_parquet(?) WHERE currency = ?"
+
+
+@dataclass(slots=True)
+class PaymentSystem:
+    """The sites, the webhook receiver and the records that all disasters of one system drill share."""
+
+    sites: DrillSites
+    receiver: WebhookReceiver
+    drill_log: DrillLog
+    # The shop's answered requests from earlier disasters.
+    told: list[ShopRequest] = field(default_factory=list)
+    # The number of export folders used so far. After the ledger has lost exported rows, the export needs a new one.
+    exports: int = 1
+    tokens: tuple[str, str] = ("", "")
+
+    @property
+    def export_target(self) -> Path:
+        return self.sites.root / f"export-{self.exports}"
+
+    @contextmanager
+    def rehearsal(
+        self, title: str, rng: random.Random, step: int, at: Sequence[DrillSite] = ()
+    ) -> "Iterator[Rehearsal]":
+        """Yield the `Rehearsal` for one disaster, with a new shop that pays in the background.
+
+        The shop uses the gateways of the sites in `at`, by default both. `title` is put in front of each finding.
+        """
+        gateways = [site.gateway_port for site in at or (self.sites.live, self.sites.other)]
+        with Shop(f"{rng.getrandbits(32):08x}", LoadTarget(self.sites.addresses), gateways, *self.tokens) as shop:
+            now, lead = Rehearsal(self, shop, step), title and f"{title}: "
+            try:
+                yield now
+            finally:
+                self.drill_log.acks += shop.acks
+                self.drill_log.findings += [replace(one, claim=lead + one.claim) for one in now.findings]
+
+
+@contextmanager
+def running_system(
+    folder: Path, drill_log: DrillLog, times: AutomationTimes | None = None, bucket: str = ""
+) -> Iterator[PaymentSystem]:
+    """Run a payment system in this folder during the context. Without `times`, it has no automatic recovery.
+
+    The backup goes to the URL `bucket`, or by default into the folder.
+    """
+    receiver = WebhookReceiver()
+    with (
+        serving(receiver) as url,
+        closing(DrillSites(folder, webhook_url=url, secret=receiver.secret, bucket=bucket)) as sites,
+    ):
+        drill_log.cluster_id, drill_log.target = CLUSTER_ID, bucket or (folder / "backup").as_uri()
+        tokens = sites.build(times), sites.grant(DISPUTES, "--role=payer", "--with=force")
+        yield PaymentSystem(sites, receiver, drill_log, tokens=tokens)
+
+
+class Rehearsal:
+    """Runs the steps of one disaster and collects its findings. Each call of `pay` makes about `step` payments."""
+
+    def __init__(self, system: PaymentSystem, shop: Shop, step: int) -> None:
+        self.system, self.sites, self.shop, self._step = system, system.sites, shop, step
+        self.findings: list[DrillFinding] = []
+        # The health conditions that this disaster was expected to cause.
+        self._noticed: set[str] = set()
+        self._has_lost = False
+
+    def pay(self) -> None:
+        """Let the shop pay, and wait for the last payment's webhook. Raises LocalClusterError on timeout."""
+        self.shop.rush(self._step)
+        if not self.system.receiver.wait_for(self.last_paid(), SITE_TIMEOUT_S):
+            raise LocalClusterError(f"no webhook told of a payment within {SITE_TIMEOUT_S:g} s")
+
+    @contextmanager
+    def strike(self, kind: str, whom: str) -> Iterator[None]:
+        """Report the code in the context as one fault of this kind, with its duration and its longest outage."""
+        began_at, first = time.monotonic(), max(0, len(self.shop.acks) - 1)
+        yield
+        silence, lasted = longest_gap(self.shop.acks[first:]), TimeSpan(began_at, time.monotonic())
+        self.system.drill_log.strikes.append(InjectedFault(kind, whom, lasted, silence.length_s if silence else 0.0))
+
+    def last_paid(self) -> str:
+        return next((one.lines[0].id for one, _ in reversed(self.shop.told) if one.lines and one.path != ISO_PATH), "")
+
+    def export(self) -> None:
+        """Run `raftpay export`. If the export folder has rows that the ledger has lost, start a new folder."""
+        live, codes = self.sites.live, (0, 1) if self._has_lost else (0,)
+        if live.run("export", "--to", self.system.export_target, codes=codes, is_step=False).returncode:
+            self.system.exports += 1
+            live.run("export", "--to", self.system.export_target)
+
+    # --- recovery steps after payments were lost
+
+    def reconcile(self, disks: Iterable[Path], *options: str) -> list[str]:
+        """Restore lost payments from the old disks, and resume writes. Return the ids that were left unrestored."""
+        omitted = self.bring_back(self._notice_loss(), disks, *options)
+        # Admit writes again. The shop then resends every request, to check that each gets its original answer.
+        self.sites.live.run("admit", "--yes")
+        self.shop.go_on(self.told())
+        return omitted
+
+    def bring_back(self, lost: Sequence[SentPayment], disks: Iterable[Path], *options: str) -> list[str]:
+        live = self.sites.live
+        done = live.run("reconcile", *(f"--old={disk}" for disk in disks), *options, "--apply", "--yes", "--json")
+        listed = json.loads(done.stdout)
+        state = listed["loss_state"]
+        self.findings.append(DrillFinding("reconcile closes the loss", state == "reconciled", f"it is {state}"))
+        self.findings += reconciled(lost, set(listed["brought_back"]), self._transfers())
+        return [one["id"] for one in listed["omitted"]]
+
+    def send_again(self, complete_until_ns: int) -> None:
+        """Let writes resume, and make the shop resend each request that was answered after `complete_until_ns`.
+
+        This is the recovery for lost payments that no surviving disk has.
+        """
+        lost = self._notice_loss()
+        later = [write for write, at_ns in self.shop.told if at_ns > complete_until_ns and not write.is_refused]
+        names = {line.id for write in later for line in write.lines}
+        self.findings.append(all_listed(lost, names, "came after the time that recover names"))
+        self.sites.live.run("admit", "--yes")
+        self.shop.go_on(later, as_repeats=True)
+        # The loss must still be reported as open: only the operator can confirm that all senders have resent.
+        self.notice(self.sites.live, "loss_open")
+        loss = self.sites.live.leader().losses[-1]
+        self.sites.live.run("reconcile", f"--waive={loss.bootstrap_id:x}", "--reason=the shop has repeated", "--yes")
+
+    def _notice_loss(self) -> list[SentPayment]:
+        if not self.shop.wait_turned_away():
+            raise LocalClusterError("the gateways did not refuse writes as `restored` before they were admitted")
+        self.notice(self.sites.live, "writes_not_admitted")
+        return self.count_loss()
+
+    def missing(self) -> list[SentPayment]:
+        """Return the shop's payments that the live ledger lacks."""
+        return lacking(self.told(), self._transfers())
+
+    def count_loss(self) -> list[SentPayment]:
+        """Return the shop's payments that the live ledger lacks, and add them to the report's losses."""
+        self._has_lost = True
+        lost, drill_log = self.missing(), self.system.drill_log
+        moving = {line for write in self.told() if write.moves for line in write.lines}
+        total = drill_log.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost if line in moving)
+        drill_log.at_risk = drill_log.lost = PaymentSums(drill_log.lost.count + len(lost), {CURRENCY: total})
+        last_ns = self.shop.told[-1][1]
+        oldest_ns = next((at_ns for write, at_ns in self.shop.told if {*write.lines} & {*lost}), last_ns)
+        drill_log.lost_age_s = max(drill_log.lost_age_s, (last_ns - oldest_ns) / 1e9)
+        return lost
+
+    # --- checks that add findings to the report
+
+    def notice(self, site: DrillSite, condition: str) -> None:
+        """Check that `raftpay status` at this site reports this health condition."""
+        self._noticed.add(condition)
+        began_at = time.monotonic()
+        is_found = wait_until(lambda: condition in _conditions(site), pause_s=_STATUS_EVERY_S)
+        found = f"at {site.name}, {'' if is_found else 'not '}within {time.monotonic() - began_at:.0f} s"
+        self.findings.append(DrillFinding(f"status reports {condition}", is_found, found))
+
+    def check_calm(self) -> None:
+        """Check that the conditions passed to `notice` have cleared. Ignore others, which a busy machine may cause."""
+
+        def left() -> list[str]:
+            return sorted(self._noticed & {*_conditions(self.sites.live), *_conditions(self.sites.other)})
+
+        wrong = [] if wait_until(lambda: not left(), pause_s=_STATUS_EVERY_S) else left()
+        self.findings.append(finding("status reports none of that afterwards", wrong, "at both sites"))
+
+    def check_new_token(self) -> None:
+        """Check that both gateways accept a new token, even while an old cluster that lacks the token still runs."""
+        token = self.sites.grant(f"auditor-{time.time_ns()}", "--role=reader")
+        wrong = [site.name for site in (self.sites.live, self.sites.other) if not is_accepted(site.gateway_port, token)]
+        self.findings.append(finding("a new token works beside the old cluster", wrong, "at both gateways"))
+
+    def verify(self) -> None:
+        """Finish the shop's orders, and check that the shop, the ledger, the webhook receiver and the export agree."""
+        system, live = self.system, self.sites.live
+        self.shop.finish()
+        system.told += self.told()
+        certificate = live.cluster.config.certificate
+        nodes = {
+            name: at for name, at in nodes_of(live.cluster).items() if live.cluster.config.node(name).data.exists()
+        }
+        ledger_check = check_ledgers(nodes, deadline_s=SITE_TIMEOUT_S, certificate=certificate)
+        transfers = self._transfers()
+        self.export()
+        for last in transfers[-1:]:
+            system.receiver.wait_for(last.id, SITE_TIMEOUT_S)
+        evidence = SystemEvidence(
+            told=system.told,
+            surprises=self.shop.surprises,
+            transfers=transfers,
+            accounts=[one for one in live.node_reader().all_accounts() if one.currency == CURRENCY],
+            received=system.receiver.bookings,
+            exported=_exported(system.export_target),
+        )
+        self.findings += [
+            *agreement(evidence),
+            same_ledger("the ledger is the same on every node", ledger_check, "digest {} at log entry {:,}"),
+            finding("no gateway or relay needed a restart", self.sites.died(), "none has ended by itself"),
+        ]
+        system.drill_log.ledger = ledger_size(live.node_reader().address, certificate)
+
+    def told(self) -> list[ShopRequest]:
+        return [write for write, _ in self.shop.told]
+
+    def _transfers(self) -> list[TransferRecord]:
+        """Return the live ledger's transfers in the shop's currency. That omits its records of ISO 20022 messages."""
+        return [one for one in self.sites.live.node_reader().walk() if one.currency == CURRENCY]
+
+
+def _conditions(site: DrillSite) -> Collection[str]:
+    done = site.run("status", "--json", codes=(0, 1, 3), is_step=False)
+    if not done.stdout:
+        raise LocalClusterError(f"`raftpay status` at {site.name} failed: {done.stderr.strip()}")
+    status = json.loads(done.stdout)
+    # `findings` does not mention a test copy, so read that from the nodes and add it as one more condition.
+    is_copy = any(node["is_up"] and node["epoch"]["is_copy"] for node in status["nodes"])
+    return [one["condition"] for one in status["findings"]] + ["test_copy"] * is_copy
+
+
+def is_accepted(port: int, token: str) -> bool:
+    """Return whether the gateway on this port answers a read that uses this token."""
+    answers = []
+
+    def is_final() -> bool:
+        answers.append(classify_reply(*fetch(port, f"/v1/accounts/{FEES}", {"Authorization": f"Bearer {token}"})))
+        return answers[-1] is not GatewayAnswer.AGAIN
+
+    return wait_until(is_final) and answers[-1] is GatewayAnswer.MADE
+
+
+def _exported(target: Path) -> list[BookedTransfer]:
+    """Read the exported transfers from the Parquet files with DuckDB, as a user of the export would."""
+    files = [str(path) for path in target.glob("transfers/*/*.parquet")]
+    with duckdb.connect() as database:
+        return [BookedTransfer(*row) for row in database.execute(_ROWS, [files, CURRENCY]).fetchall()] if files else []

@@ -1,0 +1,353 @@
+"""Runs the system drill's two sites on one machine, each with three nodes, a gateway and a relay.
+
+All processes and operator's commands use the real `raftpay` command line. The sites share one encrypted backup. Each
+reaches it through its own symlink, so removing the symlink cuts that site off, like a lost network mount. If the backup
+is in an S3 bucket, each site has its own TCP proxy instead.
+"""
+
+import itertools
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.cluster_files import IDENTITY_NAME, KEY_NAME
+from raftpay.backup.repository import open_backups
+from raftpay.errors import LocalClusterError
+from raftpay.local.cluster import CONFIG_NAME, LocalCluster
+from raftpay.local.ports import LOOPBACK, free_ports
+from raftpay.protocol import NodeStatus, Operations, Request
+from raftpay_lab.drills.cluster_loss import wait_backed_up
+from raftpay_lab.drills.system.bucket_route import BucketRoute
+from raftpay_lab.drills.system.shop import CURRENCY, FEES, FLOAT, SHOP, SUPPLIER, fetch
+from raftpay_lab.drills.verification import NodeReader
+
+CLUSTER_ID: Final = "drill"
+# This timeout is generous, to suit a busy machine. Only a failing drill waits this long.
+SITE_TIMEOUT_S: Final = 120.0
+# The log of all commands is written next to the report, so that it survives when the clusters are deleted.
+_TRANSCRIPT_NAME: Final = "commands.log"
+_NODES: Final = ("n1", "n2", "n3")
+SPARE: Final = "n4"
+_PORTS: Final = 2 * (len(_NODES) + 1) + 2
+# The Raft timeouts are longer than usual, because up to nine nodes share this machine.
+_RAFT: Final = "[raft]\nheartbeat_s = 0.2\nelection_timeout_min_s = 1.0\nelection_timeout_max_s = 2.0\n"
+
+Done = subprocess.CompletedProcess[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AutomationTimes:
+    """The timeouts that govern automatic recovery, in a system with a spare node and a standby that promotes itself."""
+
+    silence_s: float
+    lease_s: float
+    replace_after_s: float
+    # Whether the backup is synchronous. If so, the system has no spare node.
+    is_synchronous: bool = False
+
+    def __str__(self) -> str:
+        if self.is_synchronous:
+            return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, synchronous"
+        return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, replacement after {self.replace_after_s:g} s"
+
+
+def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = SITE_TIMEOUT_S) -> bool:
+    """Poll until `is_so` returns a true value. Return False on timeout."""
+    give_up_at = time.monotonic() + timeout_s
+    while not is_so():
+        if time.monotonic() > give_up_at:
+            return False
+        time.sleep(pause_s)
+    return True
+
+
+def _spawn(words: Sequence[object], folder: Path, output: int, environment: Mapping[str, str]) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", "raftpay_lab.drills.system.child", str(os.getpid()), *map(str, words)],
+        cwd=folder,
+        # Drop the variables that would point the commands at the user's own cluster.
+        env={name: value for name, value in os.environ.items() if name not in ("RAFTPAY_CONFIG", "RAFTPAY_CERTIFICATE")}
+        | dict(environment),
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        text=True,
+        start_new_session=True,
+    )
+
+
+class DrillSite:
+    """One site of the drill, with a cluster, a gateway and a relay. A replacement cluster reuses the same ports."""
+
+    def __init__(self, root: Path, name: str, ports: Sequence[int], bucket: str = "") -> None:
+        self.root, self.name = root, name
+        self.gateway_port, self.relay_port, *self._ports = ports
+        self.addresses = [f"{LOOPBACK}:{port}" for port in self._ports[1::2][: len(_NODES)]]
+        self.cluster = LocalCluster(root)
+        self._mount = root / f"mount-{name}"
+        self.target = bucket or (self._mount / "ledger").as_uri()
+        self.route = BucketRoute() if bucket else None
+        self._environment = {} if self.route is None else self.route.environment
+        # The recovery commands that the operator has run at this site, without their options.
+        self.commands: list[str] = []
+        self.programs: dict[str, subprocess.Popen[str]] = {}
+        self._folders = (root / f"{name}-{number}" for number in itertools.count(1))
+
+    def run(self, command: str, *options: object, codes: Collection[int] = (0,), is_step: bool = True) -> Done:
+        """Run a `raftpay` command in this site's folder. Raises LocalClusterError if its exit code is not in `codes`.
+
+        With `is_step`, the command is added to `commands`, which counts the operator's effort for a recovery. Pass
+        False for status queries and scheduled jobs.
+        """
+        words = [*command.split(), *map(str, options)]
+        self.commands += [command] * is_step
+        with _spawn(
+            ["--deadline", SITE_TIMEOUT_S / 2, *words], self.cluster.directory, subprocess.PIPE, self._environment
+        ) as process:
+            try:
+                out, err = process.communicate(timeout=SITE_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                out, err = "", f"it had not ended after {SITE_TIMEOUT_S:g} s\n"
+            finally:
+                process.kill()
+        with open(self.root.parent / _TRANSCRIPT_NAME, "a", encoding="utf-8") as transcript:
+            typed = f"{time.strftime('%T', time.gmtime())} {self.name}$ raftpay {shlex.join(words)}"
+            transcript.write(f"{typed}\n{out}{err}[exit code {process.returncode}]\n\n")
+        if process.returncode not in codes:
+            raise LocalClusterError(
+                f"`raftpay {command}` at {self.name} exited with {process.returncode}: {err.strip()}"
+            )
+        return Done(words, process.returncode, out, err)
+
+    def init(self, *options: object, settings: str = "", keys: str = "") -> None:
+        """Configure a new cluster for this site with `raftpay init`, using the site's ports and backup path.
+
+        Only the drill's first cluster passes `settings` (extra TOML sections) and `keys` (extra lines for [cluster]).
+        """
+        self.cluster.kill_all()
+        self.mount()
+        folder, ports = next(self._folders), iter(self._ports)
+        nodes = [f"--node={name}={LOOPBACK}" for name in _NODES]
+        self.run("init", *options, *nodes, "--metrics-port=0", "--folder", folder)
+        text = (folder / CONFIG_NAME).read_text()
+        if settings:
+            text = text.replace("[cluster]\n", f"[cluster]\nstep_aside = false\n{keys}") + settings
+        text = re.sub(f'"{LOOPBACK}:[0-9]+"', lambda _: f'"{LOOPBACK}:{next(ports)}"', text)
+        (folder / CONFIG_NAME).write_text(re.sub('"file://.*"', f'"{self.target}"', text))
+        self.cluster = LocalCluster(folder, is_new=bool(settings), environment=self._environment)
+
+    def restore(self, *options: str) -> None:
+        self.run("restore", "--from", self.target, "--identity", IDENTITY_NAME, *options)
+        self.start_nodes()
+
+    def start_nodes(self) -> None:
+        self.cluster.start()
+        self.leader()
+
+    def leader(self) -> NodeStatus:
+        """Wait until this site has a leader, and return its status. Raises LocalClusterError on timeout."""
+
+        def look() -> NodeStatus | None:
+            answers = filter(None, (self.cluster.probe(name, timeout_s=5) for name in self.cluster.names))
+            return next((one for one in answers if one.role == "leader" and one.is_ready), None)
+
+        return self.cluster.wait(look, SITE_TIMEOUT_S, f"no node of {self.name} leads", pause_s=0.25)
+
+    def voters(self) -> set[str]:
+        leader = self.leader()
+        return {leader.name, *(peer.name for peer in leader.peers if peer.is_voter)}
+
+    def node_reader(self, node: str = "") -> NodeReader:
+        """Return a reader for the named node, or for the leader by default."""
+        return NodeReader(self.cluster.address(node or self.leader().name), self.cluster.config.certificate)
+
+    def wait_applied(self, node: str) -> None:
+        """Wait until this node has applied everything that the leader has applied so far."""
+        index, node_reader = self.leader().applied_index, self.node_reader(node)
+        wait_until(lambda: node_reader.ask(Operations.status, Request()).applied_index >= index)
+
+    def wait_backed_up(self) -> None:
+        leader, backups = self.leader(), open_backups(self.target, None)
+        wait_until(lambda: any(one.bootstrap_id == leader.founding_id for one in backups.histories(is_whole=False)))
+        wait_backed_up(backups, CLUSTER_ID, leader.founding_id, index=leader.applied_index)
+
+    def mount(self) -> None:
+        if self.route is not None:
+            self.route.is_cut = False
+        if not self._mount.exists():
+            self._mount.symlink_to("backup")
+
+    def unmount(self, *, waits: bool = True) -> None:
+        """Cut this site off from the backup. With `waits`, first wait until everything acknowledged is backed up."""
+        if waits:
+            self.wait_backed_up()
+        if self.route is not None:
+            self.route.is_cut = True
+        self._mount.unlink()
+
+    def disks(self) -> list[Path]:
+        return [node.data for node in self.cluster.config.nodes.values() if node.data.exists()]
+
+    def move_disks_aside(self) -> list[Path]:
+        aside = Path(tempfile.mkdtemp(prefix="old-", dir=self.cluster.directory))
+        return [disk.rename(aside / disk.name) for disk in self.disks()]
+
+    def start(self, command: str, *options: object) -> None:
+        """Start this site's gateway or relay. Do nothing if it was started before and has not been killed."""
+        if command not in self.programs:
+            with open(self.root / f"{self.name}-{command}.log", "ab") as log:
+                self.programs[command] = _spawn([command, *options], self.root, log.fileno(), {})
+
+    def kill(self, command: str) -> None:
+        with self.programs.pop(command) as process:
+            process.kill()
+
+    def lose(self) -> None:
+        """Kill this site's nodes, gateway and relay all at once."""
+        self.cluster.kill_all()
+        for command in list(self.programs):
+            self.kill(command)
+
+    def is_sending(self) -> bool:
+        """Return whether this site's relay is the active one, which sends the webhooks."""
+        return bool(re.search(r"^raftpay_relay_sending\{.*\} 1", fetch(self.relay_port, "/metrics")[1], re.MULTILINE))
+
+
+class DrillSites:
+    """The drill's three sites: `live` takes the payments, `other` runs the standby, and `lab` is for a test copy."""
+
+    def __init__(self, root: Path, *, webhook_url: str, secret: str, bucket: str = "") -> None:
+        self.root, self._webhook_url, self._secret = root, webhook_url, secret
+        ports = free_ports(3 * _PORTS)
+        self.live, self.other, self.lab = (
+            DrillSite(root, name, ports[number::3], bucket) for number, name in enumerate(("east", "west", "lab"))
+        )
+        self.addresses = [*self.live.addresses, *self.other.addresses]
+        self._tls = root / "east-1" / "tls"
+
+    def close(self) -> None:
+        for site in (self.live, self.other, self.lab):
+            site.lose()
+            if site.route is not None:
+                site.route.close()
+
+    def build(self, times: AutomationTimes | None = None) -> str:
+        """Set up both sites as the user guides describe, and return the shop's token."""
+        (self.root / "backup" / "ledger").mkdir(parents=True)
+        first = self.live
+        settings = f'{_RAFT}[backup]\ntarget = "{first.target}"\nkey = "{KEY_NAME}"\n'
+        if times is None:
+            first.init("--cluster", CLUSTER_ID, settings=settings)
+        elif times.is_synchronous:
+            first.init("--cluster", CLUSTER_ID, settings=f"{settings}lease_s = {times.lease_s}\nsynchronous = true\n")
+        else:
+            settings, keys = f"{settings}lease_s = {times.lease_s}\n", f"replace_after_s = {times.replace_after_s}\n"
+            first.init("--cluster", CLUSTER_ID, f"--spare={SPARE}={LOOPBACK}", settings=settings, keys=keys)
+        first.run("backup key")
+        first.cluster.start()
+        first.cluster.wait_ready(timeout_s=SITE_TIMEOUT_S)
+        accounts = self.root / "accounts.csv"
+        accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
+        first.run("account load", accounts)
+        token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
+        # The automatic-recovery drills also make bulk payments. Limit the relay to the shop, so they send no webhooks.
+        self.grant("relay", "--role=reader", "--with=relay", *([f"--accounts={SHOP}:"] if times else []))
+        self.start_programs(first)
+        # Wait for the relay before any payment, because a new webhook endpoint skips all earlier events.
+        self.wait_sending()
+        self.clone(self.other)
+        self.start_programs(self.other)
+        if times is not None:
+            self.arm(times)
+        first.commands.clear()
+        self.other.commands.clear()
+        return token
+
+    def arm(self, times: AutomationTimes) -> None:
+        """Arm the standby to promote itself, and reset the record of the operator's commands."""
+        if times.is_synchronous and not wait_until(lambda: self.other.leader().is_synchronous):
+            raise LocalClusterError(f"the standby does not know of a synchronous backup: see the logs in {self.root}")
+        self.other.run("standby arm", f"--silence={times.silence_s}", *([] if times.is_synchronous else ["--admit"]))
+        if not wait_until(self.is_armed):
+            raise LocalClusterError(f"the spare or the standby is not ready: see the logs in {self.root}")
+        self.live.commands.clear()
+        self.other.commands.clear()
+
+    def is_armed(self) -> bool:
+        """Return whether both the spare node and the standby are ready to take over automatically."""
+        leader, following = self.live.leader(), self.other.leader().following
+        has_spare = leader.pause is None and any(peer.is_spare and peer.connected for peer in leader.peers)
+        return bool(
+            (has_spare or leader.is_synchronous) and following and following.arming and not following.arming.held_back
+        )
+
+    def wait_sending(self) -> None:
+        if not wait_until(lambda: self.live.is_sending() or self.other.is_sending()):
+            raise LocalClusterError(f"no relay sends after {SITE_TIMEOUT_S:g} s: see the logs in {self.root}")
+
+    def grant(self, name: str, *options: str) -> str:
+        """Grant access under this name with `raftpay access add`, and return the new token."""
+        path = self._tls / f"{name}.token"
+        self.live.run("access add", name, *options, "--output", path, is_step=False)
+        return path.read_text().strip()
+
+    def swap(self) -> None:
+        self.live, self.other = self.other, self.live
+
+    def clone(self, site: DrillSite, *options: str) -> None:
+        """Restore the backup into a new cluster at `site`, passing `options` to `raftpay restore`.
+
+        The new cluster gets the live site's CAs and settings.
+        """
+        self.live.wait_backed_up()
+        first = self.live.cluster
+        site.init("--standby-of", first.config_path, "--identity", first.directory / IDENTITY_NAME)
+        site.restore(*options)
+
+    def rejoin(self) -> None:
+        """Restart whatever is down at the other site, and make that site the standby."""
+        self.other.mount()
+        self.other.cluster.start()
+        self.other.run("standby rejoin", "--identity", IDENTITY_NAME)
+        self.start_programs(self.other)
+
+    def start_programs(self, site: DrillSite) -> None:
+        addresses = [f"--address={address}" for address in self.addresses]
+        listen = f"--listen={LOOPBACK}:{site.gateway_port}"
+        site.start("serve", listen, "--certificate", self._tls / "nodes-ca.crt", *addresses)
+        site.start("relay", *self.relay_options(site), f"--metrics={LOOPBACK}:{site.relay_port}", *addresses)
+        for port in (site.gateway_port, site.relay_port):
+            if not wait_until(lambda: fetch(port, "/healthz")[0] or self.died()) or self.died():  # noqa: B023  used at once
+                raise LocalClusterError(
+                    f"{', '.join(self.died()) or site.name} does not run: see the logs in {self.root}"
+                )
+
+    def relay_host(self, site: DrillSite) -> Path:
+        return self.root / f"{site.name}-relay"
+
+    def relay_options(self, site: DrillSite) -> list[object]:
+        """Write the production relay configuration to this site's relay host, and return the relay's arguments."""
+        host = self.relay_host(site)
+        host.mkdir(exist_ok=True)
+        (host / "shop.secret").write_text(self._secret)
+        (host / "relay.toml").write_text(
+            f'[webhook.shop]\nurl = "{self._webhook_url}"\nsecret_file = "shop.secret"\nafter = "end"\nrewinds = true\n'
+        )
+        return [host / "relay.toml", "--certificate", self._tls / "relay.token"]
+
+    def died(self) -> list[str]:
+        """Return a description of each gateway or relay that has exited without being killed."""
+        return [
+            f"`raftpay {command}` at {site.name}"
+            for site in (self.live, self.other)
+            for command, process in site.programs.items()
+            if process.poll() is not None
+        ]

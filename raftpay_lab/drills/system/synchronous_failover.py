@@ -1,0 +1,94 @@
+"""Implements `raftpay drill system --unattended --synchronous`, which checks that losing a site loses no payment.
+
+The shop keeps paying through the gateways of both sites. First the live site is killed. Once it has rejoined as the
+standby, the other site is cut off from the backup target and keeps running. Both failovers must finish without any
+operator's command, and neither may need `raftpay reconcile` or `raftpay admit` afterwards.
+"""
+
+import random
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from raftpay.errors import LocalClusterError
+from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
+from raftpay_lab.drills.report import DrillLog
+from raftpay_lab.drills.system.rehearsal import PaymentSystem, Rehearsal, running_system
+from raftpay_lab.drills.system.sites import SITE_TIMEOUT_S, AutomationTimes, DrillSite, wait_until
+from raftpay_lab.drills.verification import DrillFinding, finding
+
+TIMES: Final = AutomationTimes(silence_s=SYNCHRONOUS_SILENCE_S_MIN, lease_s=3, replace_after_s=0, is_synchronous=True)
+# Once the standby has waited out `silence_s` and `lease_s`, payments must resume within this further time.
+_RESUMED_S_MAX: Final = 11.0
+_STEP: Final = 22
+# The shop pays at a high rate for this long right before the site is lost, so that the loss hits payments in flight.
+_PAYING_S: Final = 1.0
+
+
+def drill_synchronous(
+    times: AutomationTimes,
+    seed: int,
+    folder: Path,
+    drill_log: DrillLog,
+    say: Callable[[str], None],
+    *,
+    target: str = "",
+) -> None:
+    """Run the drill. `target` is the S3 URL of an empty location for the backup, or "" to back up to a folder."""
+    rng = random.Random(seed)
+    with running_system(folder, drill_log, times, target) as system:
+        say("1. The live site is killed")
+        if not _fail_over(system, "1. site", DrillSite.lose, times, rng):
+            return
+        say("2. An operator makes the old site the standby, and arms it")
+        system.sites.rejoin()
+        system.sites.arm(times)
+        say("3. The live site is cut off from the backup target, and keeps running")
+        _fail_over(system, "3. cutoff", lambda site: site.unmount(waits=False), times, rng)
+
+
+def _fail_over(
+    system: PaymentSystem, title: str, strike: Callable[[DrillSite], None], times: AutomationTimes, rng: random.Random
+) -> bool:
+    """Apply `strike` to the live site while the shop pays, and return whether the failover passes all checks."""
+    sites = system.sites
+    old, new = sites.live, sites.other
+    with system.rehearsal(title, rng, _STEP) as now:
+        now.pay()
+        now.export()
+        lineage = old.leader().epoch.lineage
+        with now.strike(title.split()[1], old.name):
+            _time_failover(now, strike, times)
+        now.findings += [
+            finding("nobody typed a command", old.commands + new.commands, "since arming"),
+            DrillFinding("the lineage is kept", new.leader().epoch.lineage == lineage, f"lineage {lineage}"),
+            DrillFinding("the new primary's backup is synchronous", new.leader().is_synchronous, f"at {new.name}"),
+            finding(
+                "no acknowledged payment is lost", [one.id for one in now.missing()], f"{len(now.told()):,} writes"
+            ),
+        ]
+        now.verify()
+        now.findings.append(DrillFinding("the export goes on", system.exports == 1, "in the same folder"))
+    return all(one.is_good for one in now.findings)
+
+
+def _time_failover(now: Rehearsal, strike: Callable[[DrillSite], None], times: AutomationTimes) -> None:
+    sites, drill_log = now.sites, now.system.drill_log
+    old, new, limit_s = sites.live, sites.other, times.silence_s + times.lease_s + _RESUMED_S_MAX
+    now.shop.rush(100 * _STEP, at_most_s=_PAYING_S)
+    strike(old)
+    drill_log.struck_at, drill_log.disaster = time.monotonic(), f"{old.name} is lost"
+    struck_at = drill_log.struck_at
+    sites.swap()
+    if not wait_until(lambda: new.leader().epoch.is_open, timeout_s=limit_s + SITE_TIMEOUT_S):
+        raise LocalClusterError(f"{new.name} has not promoted itself: {new.leader().following}")
+    before = now.last_paid()
+    if not wait_until(lambda: now.last_paid() != before, pause_s=0.05):
+        raise LocalClusterError(f"payments have not resumed at {new.name}: {new.leader().refusal}")
+    drill_log.moments["first_payment"] = paid_at = time.monotonic()
+    if not now.system.receiver.wait_for(now.last_paid(), SITE_TIMEOUT_S):
+        raise LocalClusterError(f"no webhook told of a payment within {SITE_TIMEOUT_S:g} s")
+    for what, at in (("payments over HTTP", paid_at), ("webhooks", time.monotonic())):
+        claim = f"{what} resume within {limit_s:g} s"
+        now.findings.append(DrillFinding(claim, at - struck_at <= limit_s, f"after {at - struck_at:.1f} s"))
