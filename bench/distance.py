@@ -18,11 +18,11 @@ from raftpay.config import CommitConfig, ScrubConfig
 from raftpay.ledger import Transfer
 from raftpay.replica.stored import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
-from raftpay_lab.sim.client_history import ClientHistory
-from raftpay_lab.sim.clients import ClientProcess
-from raftpay_lab.sim.network import LinkProfile
+from raftpay_lab.sim.checks.client_history import ClientHistory
+from raftpay_lab.sim.scenarios.clients import ClientProcess
 from raftpay_lab.sim.settings import CLUSTER, SimSettings, client_address
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay_lab.sim.world.network import LinkProfile
 
 NODES: Final = (3, 5)
 ROUND_TRIPS_MS: Final = (1, 10, 50)

@@ -32,7 +32,7 @@ GUARDED = (
     ("subprocess", "Popen", "_execute_child", "processes"),
     ("multiprocessing.process", "BaseProcess", "start", "processes"),
     ("raftpay.server.node", "Node", "start", "in_process_nodes"),
-    ("raftpay_lab.sim.cluster", "SimCluster", "start", "simulator"),
+    ("raftpay_lab.sim.world.cluster", "SimCluster", "start", "simulator"),
 )
 TIER = pytest.StashKey[str]()
 IS_GUARDED = pytest.StashKey[bool]()

@@ -2,7 +2,7 @@
 
 Only a bug can break one of them. The AssertionError then stops the node (driver.py), before it spreads the damage. No
 check reads an entry or loops over the log, and none changes the engine. The simulator checks the properties that
-concern several nodes (raftpay_lab/sim/invariants.py).
+concern several nodes (raftpay_lab/sim/checks/invariants.py).
 """
 
 from raftpay.raft.log import MEMBERS, RaftLog

@@ -1,6 +1,6 @@
 """The `Disk` interface through which this package uses files and folders, and its real implementation.
 
-`SimDisk` (raftpay_lab/sim/disk.py) is the simulated implementation. No OSError leaves this module: `ENOSPC` and `EDQUOT` become
+`SimDisk` (raftpay_lab/sim/world/disk.py) is the simulated implementation. No OSError leaves this module: `ENOSPC` and `EDQUOT` become
 DiskFullError, a failed read becomes UnreadableError, and everything else StorageError. File names are relative to the
 root, with `/` between folders.
 

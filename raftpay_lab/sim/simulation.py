@@ -17,26 +17,29 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftpay.backup.stores.threads import sequential_mode
-from raftpay_lab.sim import clocks, full_disks, network, scrub_checks, spares
-from raftpay_lab.sim.backup_checks import BackupHealthChecker, RestoreTrial
-from raftpay_lab.sim.backup_scenario import BackupScenario, SimBackup, draw_scenario
-from raftpay_lab.sim.cluster import SimCluster
-from raftpay_lab.sim.failover import SimStandby
-from raftpay_lab.sim.fault_plan import Fault, draw_fault_plan, draw_refills
-from raftpay_lab.sim.faults import KINDS
-from raftpay_lab.sim.invariants import RaftInvariants
-from raftpay_lab.sim.lasting_faults import LastingFaults
-from raftpay_lab.sim.linearizability import RequestHistory
-from raftpay_lab.sim.message_checks import MessageChecker
-from raftpay_lab.sim.network import Network
-from raftpay_lab.sim.node import SimWorld, leader_of
-from raftpay_lab.sim.progress_checks import ProgressChecker
-from raftpay_lab.sim.request_generators import AdminGenerator
-from raftpay_lab.sim.runtime import SimScheduler
+from raftpay_lab.sim.checks import scrub_checks
+from raftpay_lab.sim.checks.backup_checks import BackupHealthChecker, RestoreTrial
+from raftpay_lab.sim.checks.invariants import RaftInvariants
+from raftpay_lab.sim.checks.linearizability import RequestHistory
+from raftpay_lab.sim.checks.message_checks import MessageChecker
+from raftpay_lab.sim.checks.progress_checks import ProgressChecker
+from raftpay_lab.sim.faults import clocks
+from raftpay_lab.sim.faults.fault_plan import Fault, draw_fault_plan, draw_refills
+from raftpay_lab.sim.faults.injector import KINDS
+from raftpay_lab.sim.faults.lasting_faults import LastingFaults
+from raftpay_lab.sim.scenarios import full_disks, spares
+from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario, SimBackup, draw_scenario
+from raftpay_lab.sim.scenarios.failover import SimStandby
+from raftpay_lab.sim.scenarios.request_generators import AdminGenerator
+from raftpay_lab.sim.scenarios.workload import Workload
 from raftpay_lab.sim.settings import SEALED, SimSettings, SpareLayout, client_address, first_number, group_accounts
-from raftpay_lab.sim.sockets import Sockets
 from raftpay_lab.sim.trace import RunCounts, SimTrace, ViolationError
-from raftpay_lab.sim.workload import Workload
+from raftpay_lab.sim.world import network
+from raftpay_lab.sim.world.cluster import SimCluster
+from raftpay_lab.sim.world.network import Network
+from raftpay_lab.sim.world.node import SimWorld, leader_of
+from raftpay_lab.sim.world.runtime import SimScheduler
+from raftpay_lab.sim.world.sockets import Sockets
 
 FIRST_FAULT_S: Final = 0.2
 # Faults strike for at least FAULTS_MIN_S, and for up to FAULTS_MAX_S while requests remain unanswered.

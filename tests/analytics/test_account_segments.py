@@ -12,7 +12,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Account, AccountQuery, Ledger, Transfer, TransferQuery
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.server import requests
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.analytics import ledgers
 from tests.analytics.ledgers import CLUSTER, DAY, SIZES, START
 from tests.history.histories import STORE, run

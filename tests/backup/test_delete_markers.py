@@ -13,8 +13,8 @@ from raftpay.backup.stores.bucket import BucketStore
 from raftpay.backup.stores.store import abandoned_parts, part_name
 from raftpay.errors import Rejected
 from raftpay.storage.journal import Entry
-from raftpay_lab.sim.object_store import SimRequests, StoreRoute
-from raftpay_lab.sim.runtime import SimScheduler
+from raftpay_lab.sim.world.object_store import SimRequests, StoreRoute
+from raftpay_lab.sim.world.runtime import SimScheduler
 from tests.backup.test_retention import DAY_NS, KEY, put_log, put_state
 
 FIRST_DAY, DAYS, ENTRIES_A_DAY, KEPT_DAYS = 20_000, 60, 10, 3

@@ -16,7 +16,7 @@ from raftpay.errors import CorruptionError, StorageError
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import SnapshotStore
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.backup.test_retention import put_state
 from tests.storage.test_table_files import CLUSTER, snapshot, table
 

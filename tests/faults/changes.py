@@ -33,7 +33,7 @@ from raftpay import (
     TransferFlag,
 )
 from raftpay.local.cluster import LocalCluster
-from raftpay_lab.sim.mirror import LedgerMirror
+from raftpay_lab.sim.checks.mirror import LedgerMirror
 
 DEADLINE_S = 300.0
 NAMES = [f"a{number}" for number in range(50)]

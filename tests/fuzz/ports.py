@@ -26,10 +26,10 @@ from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.tls import ANY_NODE, NodeTls, client_name, client_tls, node_name
 from raftpay.wire.tls_transport import HANDSHAKES_SHARE, Handshakes
-from raftpay_lab.sim.node import leader_of
 from raftpay_lab.sim.settings import CLUSTER, LIMITS
 from raftpay_lab.sim.simulation import SimPlan, Simulation
-from raftpay_lab.sim.sockets import ConnectedLoop
+from raftpay_lab.sim.world.node import leader_of
+from raftpay_lab.sim.world.sockets import ConnectedLoop
 
 NODE = {"subjectAltName": (("DNS", node_name(CLUSTER, "n2")),)}
 OPERATOR = {"subjectAltName": (("DNS", client_name(CLUSTER, "operator")),)}

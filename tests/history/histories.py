@@ -29,7 +29,7 @@ from raftpay.ledger.sealed_history import AccountNumbers, BalanceColumns, Segmen
 from raftpay.ledger.system_rows import NoteKind
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.storage.background import Steps
-from raftpay_lab.sim.plain_store import PlainStore
+from raftpay_lab.sim.world.plain_store import PlainStore
 
 SECOND = 10**9
 # One for all tests: each takes a while to begin.

@@ -26,7 +26,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import expand_file_lists
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.history.histories import PLAIN, STORE, HistoryMaker, run
 
 CLUSTER = "pay-1"

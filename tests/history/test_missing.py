@@ -18,8 +18,8 @@ from raftpay.ledger.slices import HistoryWait, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.atomic_files import read_whole, save_durably
 from raftpay.storage.snapshots import has_summaries, is_segment_file
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
-from raftpay_lab.sim.instrumented_parts import WatchedArchive
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.instrumented_parts import WatchedArchive
 from tests.history.histories import PLAIN, STORE, run
 from tests.history.test_archive import CLUSTER, segments
 from tests.history.test_queries_against_model import check_statements

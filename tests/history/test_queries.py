@@ -20,7 +20,7 @@ from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed_history import FailedId, RowQuery
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.history.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
 from tests.ledger.sealed_in_memory import SealedInMemory
 

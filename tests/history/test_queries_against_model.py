@@ -11,7 +11,7 @@ from raftpay.history.queries import SealedFiles
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.history.histories import PLAIN, run
 from tests.ledger.model_state import ModelState
 from tests.ledger.random_cards import CardMaker

@@ -25,7 +25,7 @@ from raftpay.ledger.reports import PART_WORK_MAX
 from raftpay.ledger.row import PENDING, POST
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.history.histories import PLAIN, run
 
 SIZES = WindowSizes(block_entries=2, segment_entries=2)

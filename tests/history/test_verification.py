@@ -32,7 +32,7 @@ from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay_cli.root import root
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.cli.usage import assert_usage_error
 from tests.history.histories import STORE, HistoryMaker, run
 

@@ -27,7 +27,7 @@ from raftpay.ledger import (
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import ReplaySteps, Step
-from raftpay_lab.sim.mirror import LedgerMirror
+from raftpay_lab.sim.checks.mirror import LedgerMirror
 from tests.history.test_queries_against_model import OnDisk
 from tests.ledger.random_cards import DAY, CardMaker
 from tests.ledger.side_by_side import SideBySide

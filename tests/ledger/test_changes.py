@@ -27,7 +27,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
 from raftpay.server.change_feed import changes_after
-from raftpay_lab.sim.mirror import LedgerMirror
+from raftpay_lab.sim.checks.mirror import LedgerMirror
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory

@@ -28,7 +28,7 @@ from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore, StateFile
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 
 CLUSTER = "lab"
 

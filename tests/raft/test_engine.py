@@ -17,7 +17,7 @@ from raftpay.raft.messages import (
     Vote,
 )
 from raftpay.storage.hard_state import HardStateFile
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import Clock, Lab
 
 

@@ -7,7 +7,7 @@ from raftpay.raft import replication
 from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import SLICE_BYTES_MAX
 from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndex, ReadIndexReply
-from raftpay_lab.sim.disk import SimDelays
+from raftpay_lab.sim.world.disk import SimDelays
 from tests.raft.engine_group import Clock, Lab
 
 

@@ -6,7 +6,7 @@ from raftpay.raft.file_transfer import TIMEOUT_S, FileTransfers, entry_name
 from raftpay.raft.messages import FileChunk, FileFetch, Message
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.storage.journal import Journal, JournalOptions
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 
 NAME = "archive/1.parquet"
 CONTENT = bytes(range(250))

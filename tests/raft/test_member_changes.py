@@ -7,7 +7,7 @@ from raftpay.raft.configurations import decode_members, new_member
 from raftpay.raft.engine import FOLLOWER, LEADER
 from raftpay.raft.messages import AppendReply, Vote
 from raftpay.raft.transport import refusal
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 
 

@@ -3,7 +3,7 @@
 import copy
 
 from raftpay.raft.messages import RequestVote, Vote
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import Lab
 
 

@@ -21,7 +21,7 @@ from raftpay.raft.state_machine import RETRY_S, SnapshotOptions
 from raftpay.storage.background import Steps
 from raftpay.storage.journal_format import REBUILD_ADVICE
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotResult, SnapshotStore, StateFile, encode_list, part_name
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.raft.engine_group import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once
 
 

@@ -46,7 +46,7 @@ from raftpay.reconcile.plan import PlanOptions
 from raftpay.reconcile.planner import all_missing, events_since
 from raftpay.reconcile.replay import replay_plan, summarize_plan
 from raftpay.reconcile.report import reconcile
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.history.histories import PLAIN, run
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.ledger.sealed_in_memory import SealedInMemory

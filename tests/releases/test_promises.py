@@ -13,7 +13,7 @@ import raftpay
 from raftpay import AccountsQuery, Change, Client, Transaction, Transfer, TransferQuery
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay_cli.root import run
-from raftpay_lab.sim.mirror import LedgerMirror
+from raftpay_lab.sim.checks.mirror import LedgerMirror
 from tests.analytics.ledgers import balances_of, by_duckdb, by_pyarrow
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
 from tests.releases.user import BULK

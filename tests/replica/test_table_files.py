@@ -33,8 +33,8 @@ from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import JournalOptions
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, StateFile
-from raftpay_lab.sim.disk import SimDisk
-from raftpay_lab.sim.plain_store import PlainStore
+from raftpay_lab.sim.world.disk import SimDisk
+from raftpay_lab.sim.world.plain_store import PlainStore
 
 SIZES = WindowSizes(block_entries=8, segment_entries=32, group_accounts=20)
 JOURNAL = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id="pay-1")

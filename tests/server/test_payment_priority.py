@@ -13,7 +13,7 @@ from raftpay.server.reads import QueryScheduler
 from raftpay.server.rpc_calls import RpcCall
 from raftpay.server.rpc_server import RpcServer
 from raftpay.wire.rpc import encode_request
-from raftpay_lab.sim.runtime import NodeLoop, SimScheduler
+from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 from tests.server.test_calls import Collected
 from tests.server.test_fair_share import GREEDY, MODEST, connect
 

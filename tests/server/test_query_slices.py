@@ -29,8 +29,8 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX, Command, CreateAccounts, CreateTransfers
 from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine
 from raftpay.storage.atomic_files import run_steps
-from raftpay_lab.sim.disk import SimDisk, SimFile
-from raftpay_lab.sim.plain_store import PlainStore
+from raftpay_lab.sim.world.disk import SimDisk, SimFile
+from raftpay_lab.sim.world.plain_store import PlainStore
 
 pytestmark = pytest.mark.medium
 

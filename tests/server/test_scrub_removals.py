@@ -16,8 +16,8 @@ from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
-from raftpay_lab.sim.disk import SimDisk
-from raftpay_lab.sim.plain_store import PlainStore
+from raftpay_lab.sim.world.disk import SimDisk
+from raftpay_lab.sim.world.plain_store import PlainStore
 
 CLUSTER = "test"
 

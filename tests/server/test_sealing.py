@@ -29,8 +29,8 @@ from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.snapshots import is_segment_file
-from raftpay_lab.sim.disk import SimDisk
-from raftpay_lab.sim.plain_store import PlainStore
+from raftpay_lab.sim.world.disk import SimDisk
+from raftpay_lab.sim.world.plain_store import PlainStore
 from tests.raft.engine_group import run_at_once
 from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
 

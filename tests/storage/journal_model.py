@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Entry, Journal, JournalOptions, SyncJob
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 
 TINY = JournalOptions(
     segment_bytes=4096, first_segment_bytes=2048, cache_bytes=900, reserve_bytes=1000, cluster_id="pay-1"

@@ -12,7 +12,7 @@ import pytest
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
 from raftpay.storage.disk import SECTOR_BYTES, Disk, RealDisk, storage_error
 from raftpay.storage.syscalls import drop_cached
-from raftpay_lab.sim.disk import SimDelays, SimDisk, SimFile
+from raftpay_lab.sim.world.disk import SimDelays, SimDisk, SimFile
 
 
 @pytest.fixture(params=["real", "simulated"])

@@ -17,7 +17,7 @@ from raftpay.errors import (
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import TINY
 
 

@@ -10,7 +10,7 @@ from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.disk import Disk, RealDisk, RealFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.segment import segment_name
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 from tests.storage.journal_model import TINY
 
 MIB = 1 << 20

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Journal
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import Bench
 
 SIZES = st.one_of(st.integers(0, 200), st.integers(300, 2500), st.sampled_from([4096, 5000, 9000]))

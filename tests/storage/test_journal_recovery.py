@@ -20,7 +20,7 @@ from raftpay.storage.journal_format import (
     encode_record,
     find_headers,
 )
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import TINY
 
 RECORD = 40 + 104  # of a 100-byte payload

@@ -29,7 +29,7 @@ from raftpay.storage.snapshots import (
     part_name,
     snapshot_name,
 )
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 
 CLUSTER = "pay-1"
 MEMBERS = b"whoever they are"

@@ -21,7 +21,7 @@ from raftpay.storage.snapshots import (
     part_name,
 )
 from raftpay.storage.table_files import TableFolder, check_table, table_name
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 
 CLUSTER = "pay-1"
 BLOCKS = [b"first", b"", b"third" * 20]

@@ -15,7 +15,7 @@ from raftpay_cli.command import CliCommand, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
 from raftpay_cli.settings import CliSettings
-from raftpay_lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
+from raftpay_lab.sim.faults.injector import IMPOSSIBLE, KINDS, ROLES
 from raftpay_lab.sim.seed_search import SeedTally, cores, search, soak
 from raftpay_lab.sim.simulation import SimOutcome, SimPlan, check_kinds, shrink, simulate
 from raftpay_lab.sim.trace import RunCounts

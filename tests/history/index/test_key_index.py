@@ -28,7 +28,7 @@ from raftpay.ledger.fields import encode_metadata
 from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import RealDisk, RealFile
-from raftpay_lab.sim.disk import PowerLossError, SimDisk, SimFile
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk, SimFile
 from tests.history.histories import PLAIN, HistoryMaker, run
 from tests.history.test_queries import STEADY, EagerArchive, SideBySide, check_ids, check_rows
 

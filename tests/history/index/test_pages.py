@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
 from raftpay.storage.disk import RealDisk
-from raftpay_lab.sim.disk import SimDisk
+from raftpay_lab.sim.world.disk import SimDisk
 
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 

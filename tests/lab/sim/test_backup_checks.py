@@ -9,7 +9,7 @@ import pytest
 
 from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.errors import StorageError
-from raftpay_lab.sim.backup_scenario import (
+from raftpay_lab.sim.scenarios.backup_scenario import (
     BLOCKS,
     HEALTHY_WEIGHT,
     HISTORY,
@@ -19,9 +19,9 @@ from raftpay_lab.sim.backup_scenario import (
     BackupScenario,
     draw_scenario,
 )
-from raftpay_lab.sim.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
-from raftpay_lab.sim.runtime import SimScheduler
 from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
+from raftpay_lab.sim.world.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
+from raftpay_lab.sim.world.runtime import SimScheduler
 from tests.lab.sim.mutations import backups, standbys
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.search import search

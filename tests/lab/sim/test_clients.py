@@ -13,8 +13,8 @@ from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.outcomes import TRANSFER_RESULTS
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.protocol import OPERATIONS
-from raftpay_lab.sim.client_history import ClientHistory
-from raftpay_lab.sim.request_generators import QueryGenerator
+from raftpay_lab.sim.checks.client_history import ClientHistory
+from raftpay_lab.sim.scenarios.request_generators import QueryGenerator
 from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.trace import SimTrace, ViolationError
 from tests.lab.sim.test_invariants import first_failure
@@ -83,7 +83,7 @@ def test_payers_send_every_kind_of_query() -> None:
     for _ in range(300):
         asyncio.run(queries.draw()(Recorder()))
 
-    # Admins ask for the first three. The rest comes from raftpay_lab/sim/observers.py and request_generators.py.
+    # Admins ask for the first three. The rest comes from raftpay_lab/sim/checks/observers.py and request_generators.py.
     assert asked | {
         "list_access",
         "audit_subjects",
@@ -100,14 +100,14 @@ def test_payers_send_every_kind_of_query() -> None:
 
 
 def test_an_event_that_a_reader_is_not_given_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay_lab.sim.request_generators.APPLICATION_SHARE", 1.0)
+    monkeypatch.setattr("raftpay_lab.sim.scenarios.request_generators.APPLICATION_SHARE", 1.0)
     monkeypatch.setattr("raftpay.ledger.query.changes._Page._transaction", lambda *_: None)
 
     assert first_failure(range(3), SimPlan(0, kinds=())).violation == "the events are those of the log"
 
 
 def test_a_hold_that_forgets_its_captures_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay_lab.sim.request_generators.CARD_SHARE", 1.0)
+    monkeypatch.setattr("raftpay_lab.sim.scenarios.request_generators.CARD_SHARE", 1.0)
     monkeypatch.setattr("raftpay.ledger.query.transfer_status.captured_before", lambda _: 0)
 
     assert first_failure(range(3), SimPlan(0, kinds=())).violation == "holds and refunds add up"
@@ -122,7 +122,7 @@ def test_a_retry_that_is_told_other_balances_is_found() -> None:
 
 
 def test_an_answer_may_be_older_than_the_entries_applied_between_its_slices(simulator, monkeypatch) -> None:
-    monkeypatch.setattr("raftpay_lab.sim.request_generators.CARD_SHARE", 1.0)
+    monkeypatch.setattr("raftpay_lab.sim.scenarios.request_generators.CARD_SHARE", 1.0)
     # Every step of a query now ends a slice, and is followed by a pause in which payments go on.
     monkeypatch.setattr("raftpay.server.payment_priority.PaymentPriority.slice_s", -1.0)
     monkeypatch.setattr("raftpay.server.reads.SLICE_S", -1.0)

@@ -6,7 +6,7 @@ from raftpay.errors import DivergedLedgerError
 from raftpay.storage.hard_state import HardStateFile as HardState
 from raftpay.storage.journal import Journal
 from raftpay.storage.marker_files import mark_if_diverged
-from raftpay_lab.sim.disk import PowerLossError, SimDisk
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.raft.engine_group import Clock, Lab
 from tests.storage.journal_model import TINY
 

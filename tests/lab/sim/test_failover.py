@@ -6,12 +6,12 @@ import pytest
 
 from raftpay.backup.repository import BackupRepository
 from raftpay.storage.journal import Entry
-from raftpay_lab.sim.backup_scenario import HEALTHIER_WEIGHT, LEASE_S, TARGET, BackupScenario, ScenarioEnding
-from raftpay_lab.sim.failover import SWITCHED_S
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.node_process import SimProcess
+from raftpay_lab.sim.scenarios.backup_scenario import HEALTHIER_WEIGHT, LEASE_S, TARGET, BackupScenario, ScenarioEnding
+from raftpay_lab.sim.scenarios.failover import SWITCHED_S
 from raftpay_lab.sim.settings import CLUSTER
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay_lab.sim.world.node import leader_of
+from raftpay_lab.sim.world.node_process import SimProcess
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -57,7 +57,7 @@ def test_payers_go_on_at_the_standby_under_all_faults(ending: ScenarioEnding) ->
 
 @pytest.mark.parametrize("ending", [ScenarioEnding.PROMOTION, ScenarioEnding.RESTORE])
 def test_a_reader_rewinds_by_just_what_was_lost(ending: ScenarioEnding, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay_lab.sim.request_generators.APPLICATION_SHARE", 1.0)
+    monkeypatch.setattr("raftpay_lab.sim.scenarios.request_generators.APPLICATION_SHARE", 1.0)
     simulation = Simulation(SimPlan(2, requests=80, kinds=(), scenario=BackupScenario(ending=ending, lease_s=LEASE_S)))
 
     run(simulation)

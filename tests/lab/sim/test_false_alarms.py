@@ -19,15 +19,15 @@ from raftpay.raft.log import MEMBERS
 from raftpay.raft.messages import HealthStats, Heartbeat, Ping, PreVoteReply
 from raftpay.replica.epochs import Epoch
 from raftpay.server.change_feed import changes_after
-from raftpay_lab.sim.disk import PowerLossError
-from raftpay_lab.sim.linearizability import RecordedQuery, _meaning
-from raftpay_lab.sim.message_checks import STEP_DOWN_SLACK_S, TimingChecker
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.request_generators import ApplicationGenerator
+from raftpay_lab.sim.checks.linearizability import RecordedQuery, _meaning
+from raftpay_lab.sim.checks.message_checks import STEP_DOWN_SLACK_S, TimingChecker
+from raftpay_lab.sim.faults.slow_nodes import APART_S, StepAsideChecker, work
+from raftpay_lab.sim.faults.volume_faults import NOTICED_S
+from raftpay_lab.sim.scenarios.request_generators import ApplicationGenerator
 from raftpay_lab.sim.simulation import SimPlan, Simulation
-from raftpay_lab.sim.slow_nodes import APART_S, StepAsideChecker, work
 from raftpay_lab.sim.trace import RunCounts, SimTrace, ViolationError
-from raftpay_lab.sim.volume_faults import NOTICED_S
+from raftpay_lab.sim.world.disk import PowerLossError
+from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.test_self_promotion import LONG_S, logged_pause, two_sites
 
 

@@ -8,8 +8,9 @@ import pytest
 
 from raftpay.raft.state_machine import RETRY_S
 from raftpay.storage import atomic_files
-from raftpay_lab.sim import full_disks, scrub_checks
-from raftpay_lab.sim.backup_scenario import LEASE_S, BackupScenario
+from raftpay_lab.sim.checks import scrub_checks
+from raftpay_lab.sim.scenarios import full_disks
+from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario
 from raftpay_lab.sim.settings import SEALED, SimSettings
 from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
 

@@ -23,12 +23,12 @@ from raftpay.server.reads import LinearizableReads
 from raftpay.server.requests import build_command, check_create_accounts
 from raftpay.storage.journal import Journal
 from raftpay.wire.rpc import encode_response
-from raftpay_lab.sim.disk import SimDisk
-from raftpay_lab.sim.invariants import CommittedEntry, DurabilityClaims
-from raftpay_lab.sim.linearizability import RecordedQuery, RequestHistory
-from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.checks.invariants import CommittedEntry, DurabilityClaims
+from raftpay_lab.sim.checks.linearizability import RecordedQuery, RequestHistory
 from raftpay_lab.sim.simulation import SimOutcome, SimPlan, Simulation, check_kinds, shrink, simulate
 from raftpay_lab.sim.trace import SimTrace, ViolationError
+from raftpay_lab.sim.world.disk import SimDisk
+from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.mutations.catalogue import WITHOUT_NODE_INVARIANTS
 from tests.lab.sim.mutations.operators import taken_out
 

@@ -9,12 +9,12 @@ from raftpay.raft.configurations import voters
 from raftpay.raft.handover import Handover
 from raftpay.raft.membership import Membership
 from raftpay.replica.start_repair import StartRepair
-from raftpay_lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
-from raftpay_lab.sim.lasting_faults import LastingFaults, MinorityFault
-from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.faults.lasting_faults import LastingFaults, MinorityFault
+from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.settings import SEALED_EARLY, SimSettings
 from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.trace import ViolationError
+from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.test_failover import run
 
 pytestmark = pytest.mark.usefixtures("simulator")

@@ -7,8 +7,8 @@ from raftpay import Transfer
 from raftpay.config import MIB
 from raftpay.server.rpc_calls import RpcCall, begin_request
 from raftpay.wire.rpc import RpcRequest
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.slow_nodes import work
+from raftpay_lab.sim.faults.slow_nodes import work
+from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.test_false_alarms import idle
 from tests.server.test_calls import Collected
 

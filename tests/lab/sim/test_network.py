@@ -8,9 +8,9 @@ from raftpay.raft import file_transfer
 from raftpay.raft.elections import Elections
 from raftpay.raft.messages import FileChunk, Message
 from raftpay.wire.frames import FramePriority
-from raftpay_lab.sim import network
 from raftpay_lab.sim.simulation import SimPlan, Simulation
 from raftpay_lab.sim.trace import ViolationError
+from raftpay_lab.sim.world import network
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.ledger.query import report_queries
 from raftpay.ledger.tables.totals import GroupSums
-from raftpay_lab.sim.request_generators import CardGenerator
+from raftpay_lab.sim.scenarios.request_generators import CardGenerator
 from raftpay_lab.sim.simulation import SimPlan, simulate
 
 PLAN = SimPlan(next(seed for seed in count() if CardGenerator(seed).are_used), requests=150, kinds=("kill", "transfer"))

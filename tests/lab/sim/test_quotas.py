@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftpay_lab.sim import settings
-from raftpay_lab.sim.client_history import ClientHistory
+from raftpay_lab.sim.checks.client_history import ClientHistory
 from raftpay_lab.sim.simulation import SimPlan, simulate
 
 pytestmark = pytest.mark.usefixtures("simulator")

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay_cli.root import root
-from raftpay_lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
+from raftpay_lab.sim.faults.injector import IMPOSSIBLE, KINDS, ROLES
 from raftpay_lab.sim.seed_search import SeedTally, search, soak
 from raftpay_lab.sim.simulation import SimPlan, simulate
 

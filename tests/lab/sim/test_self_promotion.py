@@ -19,7 +19,7 @@ from raftpay.ledger import Account
 from raftpay.protocol.recovery import SILENCE_S_MIN
 from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay.storage.journal import Entry
-from raftpay_lab.sim.backup_scenario import (
+from raftpay_lab.sim.scenarios.backup_scenario import (
     HEALTHIER_WEIGHT,
     LEASE_S,
     TARGET,
@@ -28,11 +28,11 @@ from raftpay_lab.sim.backup_scenario import (
     ScenarioEnding,
     draw_scenario,
 )
-from raftpay_lab.sim.cluster import program_for
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.object_store import EVERYONE, StoreCondition
 from raftpay_lab.sim.settings import CLUSTER
 from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
+from raftpay_lab.sim.world.cluster import program_for
+from raftpay_lab.sim.world.node import leader_of
+from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
 from tests.lab.sim.mutations.operators import Instead, ReadAs, Returns, Skipped, taken_out
 
 ARMED = BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, is_armed=True)
@@ -340,7 +340,7 @@ def test_a_whole_silence_follows_once_a_full_target_has_room(simulator):
 @pytest.mark.long
 @pytest.mark.parametrize("step_s", [0.8, 2.5])
 def test_a_slow_target_does_not_hold_the_standby_back(step_s, monkeypatch):
-    monkeypatch.setattr("raftpay_lab.sim.object_store.SLOW_S", (step_s, step_s))
+    monkeypatch.setattr("raftpay_lab.sim.world.object_store.SLOW_S", (step_s, step_s))
     with two_sites() as sites:
         sites.lose()
         sites.cuts[EVERYONE] = StoreCondition.SLOW

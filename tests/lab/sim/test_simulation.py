@@ -13,11 +13,11 @@ from dataclasses import replace
 import pytest
 
 from raftpay.errors import NotLeaderError
-from raftpay_lab.sim.fault_plan import AT_THE_END_S, SWARM_KINDS_MAX, Fault, draw_fault_plan
-from raftpay_lab.sim.faults import KINDS
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.scrub_checks import NEVER
+from raftpay_lab.sim.checks.scrub_checks import NEVER
+from raftpay_lab.sim.faults.fault_plan import AT_THE_END_S, SWARM_KINDS_MAX, Fault, draw_fault_plan
+from raftpay_lab.sim.faults.injector import KINDS
 from raftpay_lab.sim.simulation import FAULTS_MAX_S, FAULTS_MIN_S, SimPlan, Simulation, simulate
+from raftpay_lab.sim.world.node import leader_of
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
@@ -100,7 +100,7 @@ def test_what_a_scrub_finds_is_put_right_and_the_disk_is_whole_again() -> None:
 def test_whether_disks_are_scrubbed_changes_nothing_else_that_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     runs = []
     for share in (0.0, 1.0):
-        monkeypatch.setattr("raftpay_lab.sim.scrub_checks.SCRUBBED", share)
+        monkeypatch.setattr("raftpay_lab.sim.checks.scrub_checks.SCRUBBED", share)
         runs.append([Simulation(SimPlan(seed)) for seed in range(4)])
 
     for without, scrubbed in zip(*runs, strict=True):

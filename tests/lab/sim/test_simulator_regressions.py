@@ -8,11 +8,11 @@ from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, ReadIndex, W
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import PeerEvents
 from raftpay.storage.snapshots import FOLDER
-from raftpay_lab.sim.network import Network, SimLinks
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.runtime import NodeLoop, SimScheduler
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.trace import SimTrace
+from raftpay_lab.sim.world.network import Network, SimLinks
+from raftpay_lab.sim.world.node import leader_of
+from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 
 PEERS = {"a": "sim:1", "b": "sim:1"}
 

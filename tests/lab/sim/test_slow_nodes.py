@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from raftpay.raft import handover, node_health
-from raftpay_lab.sim import slow_nodes
-from raftpay_lab.sim.backup_scenario import BackupScenario
-from raftpay_lab.sim.node import SimNode, leader_of
+from raftpay_lab.sim.faults import slow_nodes
+from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.trace import ViolationError
+from raftpay_lab.sim.world.node import SimNode, leader_of
 
 pytestmark = pytest.mark.usefixtures("simulator")
 

@@ -15,14 +15,14 @@ from raftpay.failover.fence import LeasedFence
 from raftpay.ledger import Account, CreateAccountResult
 from raftpay.protocol.recovery import SYNCHRONOUS_SILENCE_S_MIN
 from raftpay.server.lifecycle import Lifecycle
-from raftpay_lab.sim.client_history import ClientHistory
-from raftpay_lab.sim.clients import ClientProcess
-from raftpay_lab.sim.lasting_faults import LastingFaults
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.object_store import EVERYONE, StoreCondition
-from raftpay_lab.sim.runtime import SimSteps
+from raftpay_lab.sim.checks.client_history import ClientHistory
+from raftpay_lab.sim.faults.lasting_faults import LastingFaults
+from raftpay_lab.sim.scenarios.clients import ClientProcess
 from raftpay_lab.sim.settings import client_address
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay_lab.sim.world.node import leader_of
+from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
+from raftpay_lab.sim.world.runtime import SimSteps
 from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
 from tests.lab.sim.test_self_promotion import ARMED, Sites
 

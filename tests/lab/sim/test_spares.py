@@ -10,11 +10,11 @@ from raftpay.raft import configurations
 from raftpay.raft.spares import SparePolicy
 from raftpay.replica.automatic_steps import pause_event, pause_of, steps_of
 from raftpay.server.raft_host import ServerRaftHost
-from raftpay_lab.sim import spares
-from raftpay_lab.sim.node import leader_of
+from raftpay_lab.sim.scenarios import spares
 from raftpay_lab.sim.settings import SpareLayout
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.trace import ViolationError
+from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.mutations.operators import Instead, Returns, taken_out
 from tests.lab.sim.test_simulation import FIRST_SEED, explain
 

@@ -7,12 +7,12 @@ import pytest
 from raftpay.errors import ClientError
 from raftpay.lease_clock import LeaseClock
 from raftpay.ledger import Account
-from raftpay_lab.sim.backup_scenario import SuspendKind, draw_scenario
-from raftpay_lab.sim.cluster import program_for
-from raftpay_lab.sim.node import leader_of
-from raftpay_lab.sim.object_store import EVERYONE, StoreCondition
-from raftpay_lab.sim.runtime import NodeLoop, SimScheduler
+from raftpay_lab.sim.scenarios.backup_scenario import SuspendKind, draw_scenario
 from raftpay_lab.sim.trace import ViolationError
+from raftpay_lab.sim.world.cluster import program_for
+from raftpay_lab.sim.world.node import leader_of
+from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
+from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 from tests.lab.sim.mutations.operators import Instead, taken_out
 from tests.lab.sim.test_self_promotion import SILENCE_S, two_sites
 

@@ -10,18 +10,18 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.client import AsyncClient
 from raftpay.errors import NotCommitted, OutcomeUnknown
 from raftpay.ledger import Account
-from raftpay_lab.sim.backup_scenario import (
+from raftpay_lab.sim.scenarios.backup_scenario import (
     HEALTHIER_WEIGHT,
     LEASE_S,
     BackupScenario,
     ScenarioEnding,
     SuspendKind,
 )
-from raftpay_lab.sim.cluster import program_for
-from raftpay_lab.sim.failover import RETRY_S
-from raftpay_lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay_lab.sim.scenarios.failover import RETRY_S
 from raftpay_lab.sim.settings import CLUSTER
 from raftpay_lab.sim.simulation import SimPlan, Simulation
+from raftpay_lab.sim.world.cluster import program_for
+from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
 from tests.lab.sim.test_failover import run
 from tests.lab.sim.test_self_promotion import two_sites
 

@@ -9,8 +9,8 @@ from raftpay.backup.target import BackupTarget
 from raftpay.failover.takeover import Takeover
 from raftpay.protocol import ShippingInfo
 from raftpay.replica.epochs import Epoch
-from raftpay_lab.sim.backup_scenario import LEASE_S, SHIPPER, STATES, BackupScenario, TrialKind
-from raftpay_lab.sim.object_store import EVERYONE, StoreCondition
+from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, SHIPPER, STATES, BackupScenario, TrialKind
+from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import ReadAs, Returns, Skipped
 

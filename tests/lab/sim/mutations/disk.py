@@ -15,7 +15,7 @@ from raftpay.storage.journal_format import decode_payload, scan_records
 from raftpay.storage.journal_recovery import _Scan, recover
 from raftpay.storage.segment import erase
 from raftpay.storage.superblock import Superblock
-from raftpay_lab.sim.disk import SimDisk, SimFile
+from raftpay_lab.sim.world.disk import SimDisk, SimFile
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Instead, ReadAs, Returns, Skipped, Unwritten
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from raftpay_lab.sim.backup_scenario import BackupScenario
+from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario
 from tests.lab.sim.mutations.operators import Mutation
 
 

@@ -12,8 +12,15 @@ from raftpay.failover.standby import StandbyFollower
 from raftpay.failover.takeover import Takeover, longest_lease_s
 from raftpay.lease_clock import LeaseClock
 from raftpay.replica.epochs import Epoch
-from raftpay_lab.sim.backup_scenario import LEASE_S, LEASES, BackupScenario, QuietPeriod, ScenarioEnding, SuspendKind
-from raftpay_lab.sim.object_store import StoreCondition
+from raftpay_lab.sim.scenarios.backup_scenario import (
+    LEASE_S,
+    LEASES,
+    BackupScenario,
+    QuietPeriod,
+    ScenarioEnding,
+    SuspendKind,
+)
+from raftpay_lab.sim.world.object_store import StoreCondition
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Instead, ReadAs, Returns, Skipped
 

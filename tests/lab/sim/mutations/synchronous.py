@@ -10,8 +10,8 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
 from raftpay.raft.pysyncobj_state import LEADER
 from raftpay.raft.release_gate import ReleaseGate
-from raftpay_lab.sim.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
-from raftpay_lab.sim.object_store import StoreCondition
+from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
+from raftpay_lab.sim.world.object_store import StoreCondition
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Returns
 

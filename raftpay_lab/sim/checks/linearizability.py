@@ -1,0 +1,448 @@
+"""Records every request and answer at the simulated nodes, and checks that this history is linearizable.
+
+The ledger's timestamps increase with every command, so they give the order of the log. An answered write has the time
+at which it took effect, and an answered query the time of the state that it saw. All answered requests are ordered by
+these times. A query comes after the write with the same time. Two things are checked:
+
+1. During the run: a request that arrived after another was answered comes later in that order, or for a query at least
+   equally late. So the order respects real time.
+2. At the end: a fresh ledger that applies the committed commands in this order gives every write and every query the
+   answer that it got, byte for byte. So a single ledger could have produced these answers.
+
+An order with both properties proves linearizability (Herlihy and Wing 1990). No search is needed, because the log
+provides the order. This is stricter than necessary, because it rejects a stale answer even if some other order would
+explain it. An unanswered request may take effect once at any later time, or never. A refused one never takes effect.
+
+A `local` read may be arbitrarily stale, so it gets only the second check. A read that allows N seconds of staleness
+must reflect only the answers given more than N seconds before it. A node may apply commands while a query waits for the
+disk or yields to other work. Such a query sees several states, and `SpanningAnswer` checks it.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftpay.errors import ClientError
+from raftpay.ledger import Ledger, TransferQuery
+from raftpay.ledger.change_feed import lineage_of
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, CreateTransfers
+from raftpay.protocol import Operation, Operations, Read
+from raftpay.raft.log import REGULAR
+from raftpay.replica.epochs import Epoch, advance
+from raftpay.server.calls import UNKNOWN as UNKNOWN_CODE
+from raftpay.server.calls import Call
+from raftpay.server.ledger_queries import QueryContext
+from raftpay.server.query_replies import strip_lineage, with_lineage
+from raftpay.server.requests import CheckedRequest
+from raftpay.server.rpc_calls import BeginRequest, RpcCall
+from raftpay.server.service import HANDLERS
+from raftpay.wire.rpc import RpcResponse
+from raftpay_lab.sim.checks.invariants import CommittedEntry
+from raftpay_lab.sim.trace import SimTrace
+
+_STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded")
+# A transfer's id, and the values of its _STATUS fields, which are the fields that later transfers can change.
+_Status = tuple[str, tuple[object, ...]]
+
+
+class SpanningAnswer:
+    """Checks the answer to a query that was interrupted while its node kept applying commands.
+
+    The answer must match one of the ledger states that existed while the query ran. The exception is each transfer's
+    _STATUS fields: the node reads them last, so they may match a different one of those states.
+    """
+
+    def __init__(self, answer: bytes) -> None:
+        self._unseen = set[_Status]()
+        self._rest = _without_statuses(msgspec.msgpack.decode(answer), self._unseen)
+        self._is_rest_seen = False
+
+    @property
+    def is_explained(self) -> bool:
+        return self._is_rest_seen and not self._unseen
+
+    def compare(self, ledger: Ledger, answer: bytes) -> None:
+        """Note which parts of the answer that was sent agree with `answer`, the query's result on `ledger`."""
+        self._is_rest_seen |= _without_statuses(msgspec.msgpack.decode(answer), set()) == self._rest
+        for found in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unseen))):
+            listed = ledger.query_transfers(TransferQuery(time_from=found.timestamp, time_to=found.timestamp)).items
+            self._unseen -= {(one.id, tuple(getattr(one, name) for name in _STATUS)) for one in (found, *listed)}
+
+
+def _without_statuses(part: Any, statuses: set[_Status]) -> object:  # Any: a part of any decoded answer
+    if isinstance(part, list):
+        return [_without_statuses(item, statuses) for item in part]
+    if not isinstance(part, dict):
+        return part
+    if "sequence" in part:
+        return part  # A change event is immutable, so all its fields must match.
+    if part.get("pending_status") or "refunded" in part:
+        statuses.add((part["id"], tuple(map(part.get, _STATUS))))
+    return {name: _without_statuses(value, statuses) for name, value in part.items() if name not in _STATUS}
+
+
+# A node measures the age of its state with its own clock, whose rate may be off by this fraction.
+CLOCK_RATE_ERROR_MAX = 0.05
+# The result code CREATED, which has this value in both CreateAccountResult and CreateTransferResult.
+CREATED = 0
+
+BOOTSTRAPPED = 0, Epoch()
+
+_decode_command = msgspec.msgpack.Decoder(Command).decode
+
+OPEN, ANSWERED, REFUSED, UNKNOWN = "open", "answered", "refused", "unknown"
+
+# A write is identified by the ids of the accounts, transfers or transactions in it.
+Key = tuple[str, ...]
+# Returns a node's ledger time, its applied log index, and how often any of its queries has been interrupted so far.
+State = Callable[[], tuple[int, int, int]]
+
+
+# These records are Structs, because a run creates thousands and a Struct is much faster to create than a dataclass.
+class Attempt(msgspec.Struct, eq=False, gc=False):
+    """Records one arrival of a write request at a node, and its outcome."""
+
+    key: Key
+    # The latest ledger time in any answer that was given before this request arrived.
+    floor: int
+    outcome: str = OPEN
+    time: int = 0
+    results: bytes = b""
+    answered_s: float = 0.0
+
+
+class RecordedQuery(msgspec.Struct, eq=False, gc=False):
+    """Records one arrival of a query at a node, and the response that was sent."""
+
+    operation: Operation[Any, Any]  # Any: each operation has its own request and reply types
+    request: Any  # Any: the request type of that operation
+    is_local: bool
+    floor: int
+    outcome: str = OPEN
+    time: int = 0
+    # The index of the last entry that the node had applied when it answered.
+    index: int = 0
+    response: bytes = b""
+    # For a query that may have been interrupted, the time of the earliest state that it may have seen.
+    since: int | None = None
+
+
+class RequestHistory:
+    """Records all requests that reached any node of one cluster, in order of arrival, and checks their answers.
+
+    `sizes` must be the window sizes that all ledgers in the run use.
+    """
+
+    def __init__(self, trace: SimTrace, sizes: WindowSizes) -> None:
+        self._trace, self._sizes = trace, sizes
+        # The latest ledger time in any answer so far. No request that arrives later may be ordered before it.
+        self.floor = 0
+        # Each value that `floor` has had, with the simulated time at which it was reached.
+        self._floors: list[tuple[float, int]] = []
+        # The ledger time up to which another cluster has taken over this ledger, or None if there was no takeover.
+        self._end: int | None = None
+        self.attempts: list[Attempt] = []
+        self.queries: list[RecordedQuery] = []
+
+    def attempt(self, *key: str) -> Attempt:
+        made = Attempt(key, self.floor)
+        self.attempts.append(made)
+        return made
+
+    # Any: each operation has its own request and reply types.
+    def query(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
+        made = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
+        self.queries.append(made)
+        return made
+
+    def _floor_for(self, read: Read) -> int:
+        if read == "linearizable":
+            return self.floor
+        if read == "local":
+            return 0
+        before = bisect_left(self._floors, (self._trace.now_s() - read * (1 + CLOCK_RATE_ERROR_MAX), 0))
+        return self._floors[before - 1][1] if before else 0
+
+    def answered(self, attempt: Attempt, result: object) -> None:
+        """Record a write's answer, and check its order in time. `result` starts with the ledger time and results."""
+        assert isinstance(result, tuple)
+        attempt.time, attempt.results = result[:2]
+        attempt.answered_s = self._trace.now_s()
+        if self._end is not None and attempt.time > self._end:
+            raise self._trace.violated(
+                "never two ledgers that acknowledge",
+                f"{attempt} was answered, and another cluster has taken over as of {self._end}",
+            )
+        self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
+
+    def seen(self, query: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
+        """Record a query's answer, and check that it is not stale. `time` and `index` identify the state it saw."""
+        query.response, query.time, query.index = response, time, index
+        self._note_answer(query, is_late_enough=time >= query.floor)
+
+    def _note_answer(self, request: Attempt | RecordedQuery, *, is_late_enough: bool) -> None:
+        assert request.outcome == OPEN, "a request has one outcome"
+        request.outcome = ANSWERED
+        if not is_late_enough:
+            raise self._trace.violated(
+                "linearizability",
+                f"{request} came when time {request.floor} had been answered, and is of time {request.time}",
+            )
+        if request.time > self.floor and (isinstance(request, Attempt) or not request.is_local):
+            self.floor = request.time
+            self._floors.append((self._trace.now_s(), self.floor))
+
+    def close(self, time: int) -> None:
+        """Record that another cluster took over at this ledger time, so no later write may be acknowledged here."""
+        self._end = time
+
+    def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:
+        assert request.outcome == OPEN, "a request has one outcome"
+        request.outcome = UNKNOWN if is_unknown else REFUSED
+
+    # ---- the audit at the end of a run
+
+    def inherit(self, before: "RequestHistory", time: int) -> None:
+        """Add the previous cluster's writes to this history, except those acknowledged after the takeover at `time`."""
+        self.attempts += [attempt for attempt in before.attempts if attempt.outcome != ANSWERED or attempt.time <= time]
+
+    def audit(
+        self, committed: dict[int, CommittedEntry], restored: dict[int, str], begun: tuple[int, Epoch] = BOOTSTRAPPED
+    ) -> Ledger:
+        """Replay the committed log on a fresh ledger, check every answer and restored snapshot, and return that ledger.
+
+        For a cluster that took over from another, `begun` gives the last log index that it inherited and its first
+        epoch.
+        """
+        audit, epoch = _Audit(self._trace, self.attempts, self.queries, self._sizes), Epoch()
+        for index in sorted(committed):
+            if index == begun[0] + 1:
+                epoch = audit.epoch = begun[1]
+            payload = committed[index].payload
+            if payload[:1] == REGULAR:
+                epoch, command = advance(epoch, payload[1:])
+                if command is not None:
+                    audit.replay(_decode_command(command[1:]))
+                audit.epoch = epoch
+            if index in restored and audit.ledger.state_digest() != restored[index]:
+                raise self._trace.violated(
+                    "digests are equal", f"a snapshot of entry {index} held another ledger than the log gives"
+                )
+        audit.conclude()
+        return audit.ledger
+
+
+# ---- recording requests where they enter a node
+
+
+class _Named(msgspec.Struct, array_like=True):
+    """Decodes only the id, which is the first field of every account, transfer and transaction in a request."""
+
+    id: str
+
+
+_names_of = msgspec.msgpack.Decoder(tuple[int, list[_Named]]).decode
+
+
+class _Write(RpcCall):
+    """Wraps the RPC call of a write, to record its answer or refusal in the history."""
+
+    __slots__ = ("_attempt", "_history")
+
+    def __init__(self, call: RpcCall, history: RequestHistory, attempt: Attempt) -> None:
+        super().__init__(call.connection, call.message_id, call.size_bytes)
+        self._history, self._attempt = history, attempt
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        self._history.answered(self._attempt, reply)
+        super().answer(reply, size_bytes_max=size_bytes_max)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self._history.refused(self._attempt, is_unknown=code == UNKNOWN_CODE)
+        super().refuse(code, message, leader=leader)
+
+
+class _Query(RpcCall):
+    """Wraps the RPC call of a query, to record its answer or refusal in the history."""
+
+    __slots__ = ("_arrived", "_history", "_is_altered", "_query", "_state")
+
+    def __init__(
+        self,
+        call: RpcCall,
+        history: RequestHistory,
+        query: RecordedQuery,
+        state: State,
+        is_altered: Callable[[], bool],
+    ) -> None:
+        super().__init__(call.connection, call.message_id, call.size_bytes)
+        self._history, self._query, self._state = history, query, state
+        self._arrived, self._is_altered = state(), is_altered
+
+    def send(self, response: bytes) -> None:
+        # A trial balance is meant to reveal a corrupted balance, so its answer need not match the log then.
+        is_excused = self._query.operation is Operations.trial_balance and self._is_altered()
+        if self._query.outcome == OPEN and not is_excused:
+            time, index, waits = self._state()
+            if waits > self._arrived[2]:
+                self._query.since = max(self._arrived[0], self._query.floor)
+            self._history.seen(self._query, response, time=time, index=index)
+        super().send(response)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self._history.refused(self._query, is_unknown=False)
+        super().refuse(code, message, leader=leader)
+
+
+def record_requests(
+    history: RequestHistory, begin: BeginRequest, state: State, is_altered: Callable[[], bool]
+) -> BeginRequest:
+    """Wrap a node's request handler `begin`, so that every request and reply is recorded in `history`.
+
+    `is_altered` returns whether a fault has corrupted a balance in this node's memory.
+    """
+
+    def watch(call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
+        assert isinstance(call, RpcCall)
+        request = read()
+        if isinstance(request, CheckedRequest):
+            _, events = _names_of(request.encoded)
+            call = _Write(call, history, history.attempt(*(event.id for event in events)))
+        # Skip balance queries, whose partial answers depend on concurrent payments. observers.py checks their totals.
+        elif operation.reads_ledger and operation not in (Operations.balances, Operations.clock):
+            call = _Query(call, history, history.query(operation, request), state, is_altered)
+        begin(call, operation, lambda: request)
+
+    return watch
+
+
+_decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
+
+
+def _ask_again(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
+    """Run a recorded query against `ledger`, and return the encoded answer as a node in `epoch` would send it."""
+    setting, lineage = QueryContext(query.index), epoch.lineage
+    if query.operation in (Operations.changes, Operations.packed_changes):
+        page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
+        setting = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
+    ask = HANDLERS[query.operation].answer
+    assert ask is not None
+    answer = ask(ledger, setting, strip_lineage(query.request, lineage))
+    reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
+    return _meaning(query, msgspec.msgpack.encode(reply))
+
+
+def _sent(query: RecordedQuery) -> bytes:
+    return _meaning(query, bytes(_decode_response(query.response).result))
+
+
+def _meaning(query: RecordedQuery, answer: bytes) -> bytes:
+    """Normalise an answer for comparison, because the packing of change events depends on when they arrived."""
+    if query.operation is Operations.list_access:
+        # These two fields depend on the answering node and on its clock, rather than on the log.
+        entries = Operations.list_access.reply_decoder.decode(answer)
+        return msgspec.msgpack.encode([replace(one, last_used_at=None, is_expired=False) for one in entries])
+    if query.operation is not Operations.packed_changes:
+        return answer
+    return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
+
+
+class _Audit:
+    def __init__(
+        self, trace: SimTrace, attempts: list[Attempt], queries: list[RecordedQuery], sizes: WindowSizes
+    ) -> None:
+        self._trace = trace
+        # `epoch` is the ledger's epoch at the log entry that is being replayed.
+        self.ledger, self.epoch = Ledger(sizes=sizes), Epoch()
+        self._by_key: dict[Key, list[Attempt]] = {}
+        for attempt in attempts:
+            self._by_key.setdefault(attempt.key, []).append(attempt)
+        # `_seen` counts how often each write is in the log. `_answers` has each write's results, by key and time.
+        self._seen: dict[Key, int] = {}
+        self._answers: dict[tuple[Key, int], bytes] = {}
+        self._created: set[str] = set()
+        answered = [query for query in queries if query.outcome == ANSWERED]
+        self._queries = sorted(answered, key=lambda query: query.time, reverse=True)
+        self._spanning = {
+            query: SpanningAnswer(_sent(query))
+            for query in answered
+            if query.since is not None and query.since < query.time
+        }
+
+    def replay(self, command: Command) -> None:
+        self._ask(lambda query: query.time < command.time)
+        for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
+            if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
+                continue  # Other request types have no ids to look up, so only queries and digests check their effect.
+            key = tuple(event.id for event in request.events)
+            self._seen[key] = self._seen.get(key, 0) + 1
+            self._answers[key, results.timestamp] = bytes(results.results)
+            for name, result in zip(key, results.results, strict=True):
+                if result == CREATED:
+                    if name in self._created:
+                        raise self._trace.violated("at most once", f"{name} was created again at {results.timestamp}")
+                    self._created.add(name)
+
+    def _answer(self, query: RecordedQuery) -> bytes:
+        """Return the answer that the log gives. An unopened ledger may name its origin's lineage in the cursors."""
+        epoch = self.epoch
+        if not epoch.is_open and epoch.origin is not None:
+            with suppress(ClientError):
+                answer = _ask_again(self.ledger, query, replace(epoch, lineage=epoch.origin.lineage))
+                if answer == _sent(query):
+                    return answer
+        return _ask_again(self.ledger, query, epoch)
+
+    def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
+        for query, spanning in self._spanning.items():
+            if (query.since or 0) <= self.ledger.time and not spanning.is_explained:
+                # The query's cursor may point past this earlier state, which then refuses the query. Skip this state.
+                with suppress(ValueError, ClientError):
+                    spanning.compare(self.ledger, self._answer(query))
+        while self._queries and is_due(self._queries[-1]):
+            query = self._queries.pop()
+            if query in self._spanning and self._spanning.pop(query).is_explained:
+                continue
+            sent, found = _sent(query), self._answer(query)
+            if found != sent or query.time != self.ledger.time:
+                raise self._trace.violated(
+                    "linearizability",
+                    f"{query.operation.name} {query.request} was answered "
+                    f"{msgspec.msgpack.decode(sent)} at time {query.time}; the log gives "
+                    f"{msgspec.msgpack.decode(found)} at time {self.ledger.time}",
+                )
+
+    def conclude(self) -> None:
+        self._ask(lambda _query: True)
+        for key, attempts in self._by_key.items():
+            self._check(key, attempts)
+        for line in self.ledger.recount():
+            if (line.debits_posted, line.debits_pending) != (line.credits_posted, line.credits_pending):
+                raise self._trace.violated("the ledger balances", str(line))
+
+    def _check(self, key: Key, attempts: list[Attempt]) -> None:
+        answered = 0
+        for attempt in attempts:
+            if attempt.outcome == ANSWERED:
+                answered += 1
+                found = self._answers.get((key, attempt.time))
+                if found != attempt.results:
+                    what = "is not in the log" if found is None else f"has the answer {list(found)} in the log"
+                    raise self._trace.violated(
+                        "no acknowledged command lost",
+                        f"{key} was answered {list(attempt.results)} at {attempt.time}; it {what}",
+                    )
+        possible = sum(attempt.outcome in (OPEN, UNKNOWN) for attempt in attempts)
+        seen = self._seen.get(key, 0)
+        if not answered <= seen <= answered + possible:
+            raise self._trace.violated(
+                "errors are classified correctly",
+                f"{key} is in the log {seen} times; of its {len(attempts)} attempts {answered} were answered and "
+                f"{possible} have an unknown outcome, so the others, which were refused, took effect",
+            )

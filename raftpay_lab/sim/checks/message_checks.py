@@ -1,0 +1,156 @@
+"""Checks rules about the messages between simulated nodes. Breaking these rules leaves no trace in the Raft logs.
+
+`TimingChecker` checks two rules by a node's own clock. Breaking them costs availability, but loses no entries:
+1. A node that has heard from its leader within the minimum election timeout grants no pre-vote (Raft thesis 9.6),
+   unless the leader closed the connection. So no node deposes a leader that others still hear.
+2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). If its event loop was
+   blocked, it may first read the replies that have arrived meanwhile.
+
+`MessageChecker` checks two rules over the whole run:
+1. A node never reuses the number of a read-index request, even after a restart. Otherwise an old reply could be
+   mistaken for the reply to a new request (S13 in docs/internals/raft.md).
+2. A node does not send a peer the same whole file over and over. A damaged snapshot must be replaced with a new one,
+   and a damaged history file must be fetched from another peer.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    FileChunk,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    PreVoteReply,
+    ReadIndex,
+)
+from raftpay.raft.node import RaftNode
+from raftpay.raft.options import RaftOptions
+from raftpay_lab.sim.checks.invariants import CheckedProcess
+from raftpay_lab.sim.trace import SimTrace
+
+# A leader may step down this late, because timers fire only every quarter heartbeat and a loop iteration may be slow.
+STEP_DOWN_SLACK_S: Final = 0.1
+# A tolerance for rounding when times are compared, since a throttled node can read messages exactly one timeout apart.
+ROUNDING_S: Final = 1e-9
+
+
+class TimingChecker:
+    """Checks one node process's pre-votes and step-downs against the times at which it heard from its peers.
+
+    `clock` reads the node's own clock. It must not count towards a stall fault, which fires on the n-th clock reading.
+    """
+
+    def __init__(self, options: RaftOptions, trace: SimTrace, clock: Callable[[], float]) -> None:
+        self._options, self._trace, self._clock = options, trace, clock
+        self._leader_s = float("-inf")
+        # The time at which each peer last answered this leader. A new voter counts as having just answered.
+        self._answered_s: dict[str, float] = {}
+        self._term, self._members_index = 0, -1
+        self._voters: frozenset[str] = frozenset()
+        # The time at which a majority last answered, or None if it has to be recomputed after a new answer.
+        self._majority_s: float | None = None
+        # When this leader was seen without a majority. These times are more than half of STEP_DOWN_SLACK_S apart, so
+        # that it has ticked between any two of them.
+        self._lonely_s: list[float] = []
+
+    def received(self, raft: RaftNode, message: Message) -> None:
+        """Record when the node hears from its leader. Call this before the node handles the message."""
+        if isinstance(message, Heartbeat | AppendEntries) and message.term >= raft.term:
+            self._leader_s = self._clock()
+
+    def answered(self, raft: RaftNode, peer: str, message: HeartbeatReply | AppendReply) -> None:
+        """Record a peer's reply. Call this after the node has handled it, so that any stall meanwhile is included."""
+        if message.term == raft.term:
+            self._answered_s[peer] = self._clock()
+            self._majority_s = None
+
+    def hung_up(self, raft: RaftNode, peer: str) -> None:
+        """Record that a peer closed its connection. If it was the leader, this node may now grant pre-votes."""
+        if peer == raft.leader:
+            self._leader_s = float("-inf")
+
+    def sending(self, message: Message) -> None:
+        """Check that the node grants no pre-vote while it still hears from its leader."""
+        if isinstance(message, PreVoteReply) and message.granted:
+            heard_for_s = self._clock() - self._leader_s
+            if heard_for_s < self._options.election_timeout_min_s - ROUNDING_S:
+                raise self._trace.violated(
+                    "no vote against a leader that is heard",
+                    f"{self._options.name} grants {message}, {heard_for_s:.3f} s after hearing the leader",
+                )
+
+    def check_iteration(self, raft: RaftNode, standing: tuple[int, int, int, int]) -> None:
+        """Check that a leader steps down in time if no majority answers. `standing` is from `RaftNode.standing`."""
+        now_s = self._clock()
+        if standing[1] != self._term or standing[3] != self._members_index:
+            self._begin(raft, now_s)
+        latest_s = self._majority_s
+        if latest_s is None:
+            latest_s = self._majority_s = self._latest_majority_s()
+        if now_s - latest_s <= 2 * raft._engine.timeouts.election_timeout_max_s:
+            self._lonely_s.clear()
+        elif not self._lonely_s or now_s - self._lonely_s[-1] > STEP_DOWN_SLACK_S / 2:
+            self._lonely_s.append(now_s)
+        if len(self._lonely_s) > 2:
+            raise self._trace.violated(
+                "a leader without a majority steps down",
+                f"{self._options.name} leads in term {raft.term}, {now_s - latest_s:.3f} s after a majority answered",
+            )
+
+    def _latest_majority_s(self) -> float:
+        """Return the latest time by which a majority of the voters, counting this node, had answered."""
+        needed = (len(self._voters) + 1) // 2
+        return sorted(self._answered_s[name] for name in self._voters)[-needed] if needed else float("inf")
+
+    def _begin(self, raft: RaftNode, now_s: float) -> None:
+        """Start tracking a new term as leader or a new membership, and give each new voter time to answer."""
+        known = self._voters if raft.term == self._term else frozenset()
+        others = frozenset(name for name, member in raft.members.items() if member.is_voter) - {self._options.name}
+        self._answered_s |= dict.fromkeys(others - known, now_s)
+        self._term, self._members_index, self._voters = raft.term, raft.members_index, others
+        self._majority_s = None
+        self._lonely_s.clear()
+
+
+CHECKED_MESSAGES: Final = (ReadIndex, FileChunk)
+# Sending one file to one peer more often than this is a violation. A few repeats are normal: a follower fetches a file
+# again after losing it, or after getting a damaged copy from a leader that has not noticed the damage yet.
+FILE_SENDS_MAX: Final = 8
+
+
+class MessageChecker:
+    """Checks over a whole run that read-index numbers are never reused, and that no file is resent endlessly."""
+
+    def __init__(self, trace: SimTrace) -> None:
+        self._trace = trace
+        self._asked: set[tuple[str, int]] = set()
+        # Counts the complete sends of each file, by sender, sender's disk incarnation, receiver and file name.
+        self._given: Counter[tuple[str, int, str, str]] = Counter()
+
+    def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
+        """Check that an outgoing message neither reuses a read-index number nor resends a file too often."""
+        match message:
+            case ReadIndex():
+                self._check_read_number(process.name, message.number)
+            case FileChunk() if message.data and message.offset + len(message.data) == message.total_bytes:
+                self._check_given(process, receiver, message.name)
+            case _:
+                return
+
+    def _check_read_number(self, name: str, number: int) -> None:
+        if (name, number) in self._asked:
+            raise self._trace.violated("query numbers are unique", f"{name} uses query number {number} again")
+        self._asked.add((name, number))
+
+    def _check_given(self, process: CheckedProcess, receiver: str, file: str) -> None:
+        key = (process.name, process.hard_state.incarnation, receiver, file)
+        self._given[key] += 1
+        if self._given[key] > FILE_SENDS_MAX and not file.startswith("entry/"):
+            raise self._trace.violated(
+                "damaged files are not sent again and again",
+                f"{process.name} sends {receiver} {file} for the {self._given[key]}th time",
+            )

@@ -1,0 +1,164 @@
+"""Configures disk scrubbing for a simulated run, and checks what the scrubber finds and repairs.
+
+These rules must hold:
+1. The scrubber reports only real damage, even if files are compacted, truncated or replaced while it reads them.
+2. A rewritten entry equals the original byte for byte, and does not count as synced before it is on disk.
+   `WatchedJournal` checks this at each such write.
+3. A repaired journal segment has its original header and entries. Any other repaired file of the history or its indexes
+   is as it was before the fault.
+4. Once the faults are over, a running node repairs all damage in time, except what only its next snapshot replaces.
+5. A node stops itself for damage only if its disk really is damaged. node.py checks this.
+
+A fully repaired disk counts as intact again. All durability checks then apply to it, and a fault may damage another.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.config import ScrubConfig
+from raftpay.errors import StorageError
+from raftpay.history.chain import LOOKUP_SUFFIX
+from raftpay.replica.scrubber import Scrubber, ScrubItem, ScrubParts
+from raftpay.storage.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_segment_header
+from raftpay.storage.journal_scrub import ExpectedSegment
+from raftpay.storage.overlay import SpillDisk
+from raftpay.storage.segment import segment_number
+from raftpay.storage.snapshots import FOLDER
+from raftpay_lab.sim.checks.invariants import RaftInvariants
+from raftpay_lab.sim.trace import ViolationError
+from raftpay_lab.sim.world.disk import SimDisk
+from raftpay_lab.sim.world.instrumented_parts import WatchedJournal
+
+# Disks are scrubbed in this fraction of runs. In the others, damage is found only when a node reads it or restarts.
+SCRUBBED: Final = 0.5
+NEVER: Final = ScrubConfig(rate_bytes_max=0)
+# Only this many bytes at the start of a journal segment's header carry data.
+HEADER_BYTES: Final = 48
+
+
+def draw_scrub_config(seed: int) -> ScrubConfig:
+    """Draw a run's scrub settings from a separate random stream, so that the seed's other draws stay the same."""
+    rng = random.Random(f"scrub {seed}")
+    if rng.random() >= SCRUBBED:
+        return NEVER
+    return ScrubConfig(
+        interval_s=rng.choice([0.5, 1.0, 2.5]), rate_bytes_max=rng.choice([128 << 10, 512 << 10, 4 << 20])
+    )
+
+
+class WatchedScrubbing(Scrubber):
+    """A scrubber that checks its own findings and repairs. It calls `on_whole` after a pass that leaves no damage."""
+
+    def __init__(
+        self,
+        config: ScrubConfig,
+        parts: ScrubParts,
+        clock_ns: Callable[[], int],
+        *,
+        name: str,
+        invariants: RaftInvariants,
+        on_whole: Callable[[], None],
+    ) -> None:
+        assert isinstance(parts.journal, WatchedJournal)
+        super().__init__(config, parts, clock_ns)
+        self._name, self._journal, self._invariants, self._on_whole = name, parts.journal, invariants, on_whole
+        # For each file found damaged, the number of disk faults up to then, and the file's undamaged content.
+        self._found: dict[str, tuple[int, bytes | None]] = {}
+        # Recorded as the scrubber starts on a file: the disk's fault count, and whether that file is damaged.
+        self._looked = (0, False)
+        self._sim_disk.has_spilled |= isinstance(self._disk, SpillDisk)
+
+    @property
+    def _sim_disk(self) -> SimDisk:
+        disk = self._disk.disk if isinstance(self._disk, SpillDisk) else self._disk
+        assert isinstance(disk, SimDisk)
+        return disk
+
+    async def _pass(self) -> None:
+        await super()._pass()
+        self._invariants.counts.scrubs += 1
+        if not self._sim_disk.damaged():
+            self._on_whole()
+
+    async def _check(self, item: ScrubItem) -> None:
+        self._looked = self._sim_disk.strikes, self._sim_disk.is_damaged(item.name)
+        await super()._check(item)
+
+    def _note_found(self, name: str) -> None:
+        super()._note_found(name)
+        self._invariants.counts.scrub_found += 1
+        self._invariants.trace.note("scrub found", self._name, name)
+        disk = self._sim_disk
+        is_lost = disk.has_spilled and name.endswith(LOOKUP_SUFFIX) and not disk.exists(name)
+        if self._looked == (disk.strikes, False) and not is_lost:
+            raise self._violated("scrubbing reports only damage", f"calls {name} damaged, and it is not")
+        self._found[name] = disk.strikes, disk.undamaged_bytes(name)
+
+    def _note_repaired(self, name: str) -> None:
+        super()._note_repaired(name)
+        self._invariants.counts.scrub_repaired += 1
+        self._invariants.trace.note("scrub repaired", self._name, name)
+        strikes, right = self._found.pop(name)
+        disk = self._sim_disk
+        # Skip the check if the file has been deleted since, or if a new fault may have damaged it again.
+        if not disk.exists(name) or disk.strikes > strikes:
+            return
+        number = segment_number(name.rpartition("/")[2])
+        if number is not None:
+            self._check_segment(name, number)
+        elif not name.startswith(FOLDER) and right is not None and disk.undamaged_bytes(name) is not None:
+            self._check_same(name, right)
+
+    def unrepaired(self) -> list[str]:
+        """Return the damaged files that a scrub pass should have found and repaired.
+
+        Snapshots, and the table files that they rewrite from memory, are left out, because a damaged one can be
+        replaced only after another entry is applied. So are journal segments that the next snapshot will make obsolete.
+        """
+        archive, damaged = self._parts.archive, self._sim_disk.damaged()
+        names = {*(file.name for file in archive.files), *archive.derived, *self._parts.snapshots.store.tables.in_use}
+        segments = [reading for number in self._journal.segment_numbers if (reading := self._journal.reading(number))]
+        return sorted(damaged & names) + [
+            reading.name
+            for reading in segments
+            if reading.name in damaged - self._left.keys() and self._is_damaged(reading)
+        ]
+
+    def _is_damaged(self, reading: ExpectedSegment) -> bool:
+        """Return whether a journal segment's header or entries are damaged. The padding between them is ignored."""
+        disk, entries, first = self._sim_disk, self._invariants.entries, reading.header.first_index
+        places = [(0, HEADER_BYTES)]
+        for index, (offset, term) in enumerate(zip(reading.offsets, reading.terms, strict=True), first):
+            places.append((offset, offset + RECORD_HEADER_BYTES + len(entries[index, term][0])))
+        return any(disk.is_damaged_within(reading.name, *place) for place in places)
+
+    def _check_segment(self, name: str, number: int) -> None:
+        """Check that the synced part of a repaired journal segment equals what was originally appended."""
+        reading = self._journal.reading(number)
+        if reading is None:
+            return
+        if self._is_damaged(reading):
+            raise self._violated("repairs are right", f"reports {name} as repaired: not all of it is")
+        file = self._sim_disk.open(name)
+        try:
+            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), name, reading.header.cluster)
+        except StorageError as error:
+            raise self._violated("repairs are right", f"reports {name} as repaired: {error}") from error
+        if header != reading.header:
+            raise self._violated("repairs are right", f"gives {name} the header {header}")
+        for index in range(reading.header.first_index, reading.header.first_index + len(reading.terms)):
+            payload = self._invariants.entries[index, self._journal.term_at(index)][0]
+            if self._journal.payload_on_disk(index, len(payload)) != payload:
+                raise self._violated("repairs are right", f"reports entry {index} as repaired, and it differs")
+
+    def _check_same(self, name: str, right: bytes) -> None:
+        file = self._sim_disk.open(name)
+        found = file.pread(file.size(), 0)
+        # A lookup file may be rebuilt in its other layout. A node writes the row-major one only while it knows that the
+        # cluster has been upgraded, which it may have to learn again after a restart.
+        if found != right and {right[:8], found[:8]} != {b"raftpayL", b"raftpayR"}:
+            raise self._violated("repairs are right", f"reports {name} as repaired, and it differs from before")
+
+    def _violated(self, promise: str, what: str) -> ViolationError:
+        return self._invariants.trace.violated(promise, f"{self._name} {what}")

@@ -1,0 +1,209 @@
+"""Makes some conditions permanent once a run's random faults have stopped, and leaves a majority healthy.
+
+Random faults heal within seconds, so they cannot show that a cluster goes on while one lasts. progress_checks.py says
+what the cluster must do in this state. The conditions are lifted afterwards, so that the run can recover and be
+audited.
+"""
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from typing import Final
+
+from raftpay.storage.snapshots import is_segment_file
+from raftpay.storage.table_files import is_replaceable, is_table_file
+from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario
+from raftpay_lab.sim.world.cluster import SimCluster
+from raftpay_lab.sim.world.node import SimNode, leader_of
+from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
+
+# The seconds that each request takes at a slow target.
+LATENCIES_S: Final = (0.1, 0.3, 1.0)
+SLOW_LINK_S: Final = (0.5, 1.5)
+_STUCK_EVERY_S: Final = 0.2
+
+
+class MinorityFault(Enum):
+    """What happens for good to the nodes outside the healthy majority."""
+
+    DEAD = "their machines are off"
+    FROZEN = "their processes are stopped, but their kernels accept connections"
+    SLOW = "their links are slow"
+    DEAF = "they hear nothing from the majority"
+    MUTE = "the majority hears nothing from them"
+    HALF_CUT = "they reach only some of the majority"
+    STUCK = "they store entries and vote, but cannot apply any, as if a file that they need were beyond repair"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LastingFaults:
+    """The conditions that last in one run. Tests may write their own."""
+
+    minority: MinorityFault | None = None
+    # Whether the minority is to include the leader.
+    strikes_leader: bool = True
+    # If not 0, every request to the backup target takes this long, and leadership changes once.
+    target_latency_s: float = 0.0
+    is_target_away: bool = False
+    # After a takeover, the old site either drops all packets, or its nodes run on.
+    is_old_site_silent: bool = False
+    # Whether nodes that lack history never get it.
+    withholds_history: bool = False
+    # Whether a node of the majority restarts with a damaged file.
+    damages_file: bool = False
+
+    @classmethod
+    def draw(cls, seed: int, scenario: BackupScenario | None) -> "LastingFaults":
+        rng = random.Random(f"lasting {seed}")
+        withholds_history = rng.random() < (0.6 if scenario is not None and scenario.is_lazy else 0.15)
+        target = rng.choice(["well", "slow", "slow", "away"]) if scenario is not None else "well"
+        return cls(
+            # A node without history is the run's minority, because it may need the others' copies.
+            minority=None if withholds_history else rng.choice([None, MinorityFault.DEAD, *MinorityFault]),
+            strikes_leader=rng.random() < 0.6,
+            target_latency_s=rng.choice(LATENCIES_S) if target == "slow" else 0.0,
+            is_target_away=target == "away",
+            is_old_site_silent=rng.random() < 0.5,
+            withholds_history=withholds_history,
+            damages_file=rng.random() < 0.3 and not withholds_history,
+        )
+
+
+class LastingFaultInjector:
+    """Imposes lasting faults on `cluster`, which has the ledger now, and lifts them again."""
+
+    def __init__(self, seed: int, faults: LastingFaults, cluster: SimCluster) -> None:
+        self._rng = random.Random(f"minority {seed}")
+        self._faults, self._cluster = faults, cluster
+        self._world, self._trace = cluster.world, cluster.world.invariants.trace
+        self._endings: list[Callable[[], object]] = []
+        # For each stuck node, the function that lets it apply entries again.
+        self._resumes: dict[str, Callable[[], None]] = {}
+        self._is_lifted = False
+        self.minority: list[SimNode] = []
+
+    @property
+    def majority(self) -> list[SimNode]:
+        return [member for member in self._cluster.members if member not in self.minority and not member.is_absent]
+
+    def impose_on_nodes(self) -> None:
+        faults = self._faults
+        if faults.withholds_history:
+            self._withhold_history()
+        if faults.minority is not None:
+            self.minority = self._choose_minority()
+            self._trace.note("for good", faults.minority.name, *(member.name for member in self.minority))
+            for member in self.minority:
+                self._impose(faults.minority, member)
+        if faults.damages_file:
+            self._damage_file()
+
+    def impose_on_target(self) -> None:
+        route = self._world.site.route
+        self._trace.note("for good", f"target {self._faults.target_latency_s} s, away={self._faults.is_target_away}")
+        if self._faults.is_target_away:
+            route.cuts[EVERYONE] = StoreCondition.AWAY
+            self._endings.append(partial(route.cuts.pop, EVERYONE, None))
+            return
+        route.latency_s = self._faults.target_latency_s
+        self._endings.append(partial(setattr, route, "latency_s", 0.0))
+        if (leader := leader_of(self._cluster.members)) is not None:
+            leader.hand_over()
+
+    def lift(self) -> None:
+        self._trace.note("the lasting faults end")
+        self._world.history_supply.resume()
+        self._is_lifted = True
+        self._endings += self._resumes.values()
+        while self._endings:
+            self._endings.pop()()
+
+    def _choose_minority(self) -> list[SimNode]:
+        """Return as many nodes as the cluster can do without, given the damage that the random faults have left."""
+        candidates = [member for member in self._cluster.members if not member.is_absent]
+        self._rng.shuffle(candidates)
+        if self._faults.strikes_leader:
+            leader = leader_of(candidates)
+            candidates.sort(key=lambda member: member is not leader)
+        chosen: list[SimNode] = []
+        for member in candidates:
+            if self._cluster.membership_changer.may_do_without({one.name for one in (*chosen, member)}):
+                chosen.append(member)
+        return chosen
+
+    def _impose(self, fault: MinorityFault, member: SimNode) -> None:
+        network, others = self._world.network, [other.name for other in self.majority]
+        outwards = [(member.name, other) for other in others]
+        inwards = [(other, member.name) for other in others]
+        match fault:
+            case MinorityFault.FROZEN if member.process is not None:
+                member.process.loop.pause()
+                self._endings.append(member.process.loop.resume)
+            case MinorityFault.DEAD | MinorityFault.FROZEN:
+                member.is_off = True
+                member.end(why="its machine is off for good", is_power_lost=member.is_sound)
+                self._endings.append(self._cluster.switch_on)
+            case MinorityFault.SLOW:
+                for way in (*outwards, *inwards):
+                    network.slow_ways[way] = SLOW_LINK_S
+                    self._endings.append(partial(network.slow_ways.pop, way, None))
+            case MinorityFault.DEAF:
+                self._block(inwards)
+            case MinorityFault.MUTE:
+                self._block(outwards)
+            case MinorityFault.HALF_CUT:
+                cut = self._rng.sample(outwards, self._rng.randint(1, max(1, len(others) - 1)))
+                self._block([*cut, *(way[::-1] for way in cut)])
+            case MinorityFault.STUCK:
+                self._keep_stuck(member)
+
+    def _keep_stuck(self, member: SimNode) -> None:
+        """Pause applying on the node, and again whenever it has restarted or some finished work has resumed it."""
+        if self._is_lifted:
+            return
+        if (process := member.process) is not None and process.is_open:
+            self._resumes[member.name] = partial(process.loop.deliver, process.raft.pause_applying())
+        self._world.schedule.after(_STUCK_EVERY_S, self._keep_stuck, member)
+
+    def _block(self, ways: list[tuple[str, str]]) -> None:
+        for way in ways:
+            self._world.network.block(*way)
+            self._endings.append(partial(self._world.network.unblock, *way))
+
+    def _withhold_history(self) -> None:
+        """Let no segment arrive any more. If no node lacks one, replace a disk."""
+        self._world.history_supply.is_stopped = True
+        present = self._cluster.present()
+        member = self._rng.choice(present)
+        if not any(one.lacks_history for one in present) and self._cluster.membership_changer.may_lose(member.name):
+            member.wipe()
+
+    def _damage_file(self) -> None:
+        """Restart a node of the majority after damaging a file that its start needs, and that a healthy peer has."""
+        healthy = [member for member in self.majority if member.is_sound and member.role != "down"]
+        choices = [
+            (member, name)
+            for member in healthy
+            for name in _permanent_files(member)
+            if any(other is not member and name in _permanent_files(other) for other in healthy)
+        ]
+        if not choices:
+            return
+        member, name = self._rng.choice(choices)
+        self._trace.note("for good", "damaged", member.name, name)
+        member.end(why="killed, a file of it is damaged")
+        member.is_damaged = True
+        if is_table_file(name):
+            member.disk.flip_bit(name, self._rng.randrange(member.disk.used_bytes(name)), self._rng.randrange(8))
+        else:
+            member.disk.lose(name)
+
+
+def _permanent_files(member: SimNode) -> list[str]:
+    """Return the files that a running node's newest snapshot names, and that no later snapshot replaces."""
+    assert member.process is not None
+    newest = member.process.snapshots.newest
+    names = [] if newest is None else [file.name for file in newest.header.files if member.disk.exists(file.name)]
+    return [name for name in names if is_segment_file(name) or (is_table_file(name) and not is_replaceable(name))]

@@ -1,0 +1,217 @@
+"""Simulates operator mistakes with data directories: a volume that is not mounted, or one restored from an old copy."""
+
+import copy
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from raftpay.errors import DiskFullError, MembershipError
+from raftpay.raft.configurations import Members
+from raftpay.raft.log import align_journal
+from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.snapshots import SnapshotStore
+from raftpay_lab.sim.faults.membership_changes import MembershipChanger
+from raftpay_lab.sim.world.disk import PLENTY_BYTES, SimDisk
+from raftpay_lab.sim.world.instrumented_parts import WatchedRaft
+from raftpay_lab.sim.world.node import SYNC_S, SimNode, leader_of
+from raftpay_lab.sim.world.runtime import SimScheduler
+
+KINDS: Final = {
+    "volume": "a node, or all, run with an empty directory for a while, because volumes are not mounted",
+    "copy": "a node's data directory is replaced by an older copy of itself",
+}
+# This fraction of the volume faults unmounts the volumes of all nodes at once.
+ALL_SHARE: Final = 0.3
+# Within this time, a peer must tell a node that it is running on an old copy of its data.
+NOTICED_S: Final = 1.5
+# The fault swaps in an old disk copy only once another node can tell that the copy lacks entries. It waits up to this
+# long for such a node, which allows for one connection attempt to time out (3 s).
+PUT_BACK_S: Final = 4.0
+POLL_S: Final = 0.01
+
+
+@dataclass(slots=True)
+class Volume:
+    """A disk that was taken out of its node or copied, with its last log index and its incarnation (random id)."""
+
+    disk: SimDisk
+    notes: list[Any]  # Any: one value from each dict of `RaftInvariants.of_disks`
+    last_index: int = 0
+    incarnation: int = 0
+
+
+class VolumeFaults:
+    """Unmounts nodes' data directories for a while, or replaces them with older copies."""
+
+    def __init__(
+        self, schedule: SimScheduler, members: Sequence[SimNode], membership_changer: MembershipChanger
+    ) -> None:
+        self._schedule, self._members, self._membership_changer, self._invariants = (
+            schedule,
+            members,
+            membership_changer,
+            membership_changer.invariants,
+        )
+        self._are_all_out = False
+        self._copies: list[tuple[SimNode, Volume, random.Random]] = []
+        # True while an old copy of a disk has yet to be swapped in, or its node has yet to notice that it is old.
+        self.is_busy = False
+
+    # ---- volumes that are not mounted
+
+    def volume(self, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+        """Restart a node on an empty disk, and return a function that remounts its own. Return None if unsafe now."""
+        if rng.random() < ALL_SHARE:
+            return self._all_volumes()
+        if self._are_all_out or not self._is_sound(member) or not self._membership_changer.may_lose(member.name):
+            return None
+        volume = self._take_out(member)
+        self._schedule.after(rng.uniform(0.3, 1.5), self._bootstrap_again)
+        stand_in = member.disk
+
+        def mount() -> None:
+            # Remounting loses what the node stored on its temporary disk. Do it only if a majority stays intact.
+            if member.disk is stand_in and self._is_sound(member) and self._membership_changer.may_lose(member.name):
+                self._put_in(member, volume)
+                self._membership_changer.remounted.add(member.name)
+
+        return mount
+
+    def _all_volumes(self) -> Callable[[], None] | None:
+        present = [member for member in self._members if not member.is_absent]
+        if self._are_all_out or not all(self._is_sound(member) for member in present):
+            return None
+        self._are_all_out = True
+        volumes = [(member, self._take_out(member)) for member in present]
+
+        def mount() -> None:
+            for member, volume in volumes:
+                self._put_in(member, volume)
+            self._are_all_out = False
+
+        return mount
+
+    def _bootstrap_again(self) -> None:
+        """Try to bootstrap the cluster again, as an operator who finds an empty directory might. This must fail."""
+        process = self._members[0].process
+        if process is None or not process.is_open or self._are_all_out:
+            return
+
+        def ask() -> None:
+            with suppress(MembershipError, DiskFullError):
+                process.raft.bootstrap(process.raft.options.founders)
+
+        process.loop.deliver(ask)
+
+    # ---- data directories that are replaced by older copies
+
+    def copy(self, member: SimNode, rng: random.Random) -> bool:
+        """Stop a node and copy its disk, for `put_back` to use after all other faults. Return False if impossible."""
+        process = member.process
+        if not self._is_sound(member) or process is None or not process.is_open:
+            return False
+        incarnation = process.hard_state.incarnation
+        member.end(why="stopped for a backup")
+        disk = copy.deepcopy(member.disk, {id(member): member})
+        # Give the copy free space. If the disk is full now, the end of that fault frees only the original.
+        disk.capacity_bytes = PLENTY_BYTES
+        last_index = last_index_of(copy.deepcopy(disk, {id(member): member}), member.world.settings.replica.journal)
+        self._copies.append((member, Volume(disk, self._notes_of(member), last_index, incarnation), rng))
+        return True
+
+    def put_back(self) -> None:
+        """Replace one node's disk with its old copy, as soon as another node can tell that the copy lacks entries."""
+        self.is_busy = bool(self._copies)
+        if self.is_busy:
+            self._try_put_back(self._schedule.now_s + PUT_BACK_S)
+
+    def _try_put_back(self, end_s: float) -> None:
+        for member, volume, rng in self._copies:
+            knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
+            if knowing is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
+                # Cancel any pending stall or crash of `knowing`, which must tell the node that its disk is old.
+                assert knowing.process is not None
+                knowing.process.loop.stalls = None
+                knowing.disk.interrupt(0, None)
+                self._put_in(member, volume)
+                self._look(member, knowing, self._schedule.now_s + NOTICED_S, is_killed=rng.random() < 0.5)
+                return
+        self.is_busy = self._schedule.now_s < end_s
+        if self.is_busy:
+            self._schedule.after(POLL_S, self._try_put_back, end_s)
+
+    def _knows(self, other: SimNode, member: SimNode, volume: Volume) -> bool:
+        """Return whether `other`, a running leader or follower, knows that the old copy of `member` lacks entries."""
+        process, leader = other.process, leader_of(self._members)
+        if (
+            other is member
+            or leader is None
+            or process is None
+            or not process.is_open
+            or process.raft.leader != leader.name
+        ):
+            return False
+        if process.loop.busy_s > POLL_S:
+            return False  # A stall can outlast the end of the faults, and a stalled node cannot tell anyone.
+        # The copy can be recognised as old only if the membership still lists its incarnation.
+        is_same = is_counted(process.raft.members, member.name, volume.incarnation)
+        assert isinstance(process.raft, WatchedRaft)
+        return is_same and process.raft.known_index(member.name, volume.incarnation) > volume.last_index
+
+    def _look(self, member: SimNode, knowing: SimNode, end_s: float, *, is_killed: bool) -> None:
+        """Wait until `member` learns that its disk is an old copy, and so takes a new incarnation (random id).
+
+        With `is_killed`, then kill `knowing`, the node that told it.
+        """
+        process = member.process
+        if process is not None and process.is_open and process.hard_state.incarnation != process.first_incarnation:
+            self.is_busy = False
+            if is_killed:
+                knowing.end(why="killed, it had noticed an older copy")
+        elif self._schedule.now_s > end_s and knowing.role != "leader":
+            # Not a violation: a leader that did not know the copy was old may have sent the missing entries first.
+            self.is_busy = False
+        elif self._schedule.now_s > end_s:
+            raise self._invariants.trace.violated(
+                "older copies are noticed", f"{member.name} still has its old data directory id"
+            )
+        else:
+            self._schedule.after(POLL_S, partial(self._look, member, knowing, end_s, is_killed=is_killed))
+
+    # ---- swapping disks in and out
+
+    def _is_sound(self, member: SimNode) -> bool:
+        return member.is_sound and not member.is_absent
+
+    def _notes_of(self, member: SimNode) -> list[Any]:  # Any: one value from each dict of `RaftInvariants.of_disks`
+        return [notes.get(member.name) for notes in self._invariants.of_disks()]
+
+    def _take_out(self, member: SimNode) -> Volume:
+        member.end(why="killed, its volume is not mounted")
+        volume = Volume(member.disk, self._notes_of(member))
+        member.wipe()
+        return volume
+
+    def _put_in(self, member: SimNode, volume: Volume) -> None:
+        member.end(why="killed, its data directory is another one")
+        member.wipe()
+        member.disk = volume.disk
+        member.slow_disk(SYNC_S)
+        for notes, note in zip(self._invariants.of_disks(), volume.notes, strict=True):
+            if note is not None:
+                notes[member.name] = note
+
+
+def last_index_of(disk: SimDisk, options: JournalOptions) -> int:
+    """Return the last log index that a node would start with, counting its snapshot. This modifies `disk`."""
+    journal = Journal.open(disk, options)
+    align_journal(journal, SnapshotStore.open(disk, options.cluster_id))
+    return journal.last_index
+
+
+def is_counted(members: Members, name: str, incarnation: int) -> bool:
+    """Return whether the membership contains the named node with this disk incarnation."""
+    return name in members and members[name].incarnation == incarnation

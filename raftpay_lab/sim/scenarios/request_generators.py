@@ -1,0 +1,354 @@
+"""Generates the simulated payers' requests beyond plain transfers. workload.py mixes them into the load.
+
+- `AdminGenerator` grants and revokes access, and freezes accounts. It never locks out the payers or their accounts.
+- `ApplicationGenerator` sends transactions, metadata and searches, and checks that a retry gets the original answer.
+- `CardGenerator` sends forced debits, adjusted and partly captured holds, refunds and value dates. It checks the
+  ledger's totals for them by recomputing those from the transfers.
+- `QueryGenerator` sends every kind of query, and checks that a transfer reported as created is found.
+
+The first three are active only in some runs. Each has its own random generator, so it does not shift a seed's other
+draws. linearizability.py checks every answer against the log, so the checks here cover only what the log cannot show.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.client import AsyncClient, Read, Rejected
+from raftpay.client.reads import items_of
+from raftpay.ledger import (
+    Account,
+    AccountsQuery,
+    Condition,
+    CreateTransferResult,
+    HoldsQuery,
+    Ledger,
+    OperatorAction,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+    TransferRecord,
+    ValueQuery,
+)
+from raftpay.ledger.days import Calendar, date_of
+from raftpay.ledger.records import AccountQuery
+from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
+from raftpay.protocol import ExpiringAccess, Operations, Role
+from raftpay.server.query_replies import RESTART_ADVICE
+from raftpay_lab.sim.checks.client_history import ClientHistory, legs_of
+from raftpay_lab.sim.scenarios.clients import ClientAction, ClientOperation
+from raftpay_lab.sim.settings import EPOCH_NS
+from raftpay_lab.sim.trace import SimTrace
+
+# ADMIN_SHARE of all runs send admin requests. In those runs, they are _ADMIN_OPERATION_SHARE of the operations.
+ADMIN_SHARE: Final = 0.2
+_ADMIN_OPERATION_SHARE: Final = 0.1
+_NAMES: Final = 20
+
+
+class AdminGenerator:
+    """Generates administrative requests: changes to the access list, account freezes and pauses of automation."""
+
+    def __init__(self, seed: int, *, has_spare: bool = False) -> None:
+        self._has_spare = has_spare
+        self._rng = random.Random(f"who acts {seed}")
+        self._are_done = self._rng.random() < ADMIN_SHARE
+
+    def draw(self) -> ClientAction | None:
+        """Return a random admin request, or None if the payer should do something else this time."""
+        rng = self._rng
+        if not self._are_done or rng.random() >= _ADMIN_OPERATION_SHARE:
+            return None
+        if self._has_spare and rng.random() < 0.3:
+            seconds = rng.choice([0.0, 1.0, 3600.0])
+            return lambda client: client.pause_automation(seconds)
+        choice, name = rng.random(), f"p{rng.randrange(_NAMES)}"
+        if choice < 0.3:
+            new = ExpiringAccess(name, rng.choice([*Role]), rng.randbytes(32))
+            return lambda client: client._ask(Operations.add_access, new)
+        if choice < 0.5:
+            return lambda client: client.remove_access(name)
+        if choice < 0.7:
+            action, account = rng.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE]), f"x{rng.randrange(300)}"
+            return lambda client: client.operate(action, account)
+        return lambda client: client.list_access()
+
+
+# APPLICATION_SHARE of all runs send application requests. There they are _APPLICATION_OPERATION_SHARE of all requests.
+APPLICATION_SHARE: Final = 0.4
+_APPLICATION_OPERATION_SHARE: Final = 0.4
+# Metadata has only this many distinct values, so that a search finds many matches.
+_VALUES: Final = 5
+
+
+class ApplicationGenerator:
+    """Generates what applications do besides plain payments: transactions, metadata, searches and retries."""
+
+    def __init__(self, seed: int, client_history: ClientHistory) -> None:
+        self.rng = random.Random(f"applications {seed}")
+        self.are_used = self.rng.random() < APPLICATION_SHARE
+        self._client_history = client_history
+        self._sent: list[Transaction] = []
+        self._opened = ["nobody"]
+
+    def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
+        """Return a random operation, or None if another generator should choose. `single` makes a new transfer."""
+        rng = self.rng
+        if rng.random() >= _APPLICATION_OPERATION_SHARE:
+            return None
+        choice = rng.random()
+        if choice < 0.35 or not self._sent:
+            self._sent.append(self._transaction(single))
+            return ClientOperation(transaction=self._sent[-1])
+        if choice < 0.45:
+            return ClientOperation(transaction=Transaction(single().id, reverses=rng.choice(self._sent).id))
+        if choice < 0.6:
+            flags = rng.choice([0, 0, TransferFlag.PENDING | TransferFlag.MAKER_ONLY])
+            transfer = replace(single(), flags=flags, reference=self._value(), metadata=self._pairs())
+            return ClientOperation([transfer], pending=transfer.id if flags else "")
+        if choice < 0.65:
+            self._opened.append(f"m{single().id}")
+            return ClientOperation(
+                accounts=[Account(self._opened[-1], "EUR", reference=self._value(), metadata=self._pairs())]
+            )
+        return ClientOperation(ask=self._draw_action())
+
+    def _value(self) -> str:
+        return f"v{self.rng.randrange(_VALUES)}"
+
+    def _pairs(self) -> dict[str, str]:
+        return {key: self._value() for key in self.rng.sample(["order", "shop", "é"], self.rng.randint(1, 3))}
+
+    def _transaction(self, single: Callable[[], Transfer]) -> Transaction:
+        rng = self.rng
+        flags = [rng.choice([0, 0, 0, TransferFlag.PENDING]) for _ in range(rng.randint(1, 4))]
+        legs = [replace(single(), id="", flags=one, timeout_s=rng.choice([0, 2]) if one else 0) for one in flags]
+        conditions = [Condition(legs[0].debit_account, -100, with_holds=rng.random() < 0.5)] * (rng.random() < 0.3)
+        return Transaction(single().id, legs, conditions, rng.choice([None, self._pairs()]))
+
+    def _draw_action(self) -> ClientAction:
+        """Return a random query, account update or retry of an earlier request."""
+        rng, pairs, value = self.rng, self._pairs(), self._value()
+        account, limit = rng.choice(self._opened), rng.choice([1, 20])
+        ids = [one.id for one in rng.sample(self._sent, min(3, len(self._sent)))] or ["nobody's"]
+        search = TransferQuery(limit=limit, newest_first=rng.random() < 0.5, metadata=pairs)
+        action = rng.choice([OperatorAction.FREEZE, OperatorAction.UNFREEZE])
+        asks: list[ClientAction] = [
+            lambda client: client.lookup_transactions(ids),
+            lambda client: client.query_transfers(search),
+            lambda client: client.query_transfers(replace(search, metadata=None, reference=value)),
+            lambda client: client.list_accounts(AccountsQuery(limit=limit, metadata=pairs)),
+            lambda client: client.list_accounts(AccountsQuery(limit=limit, reference=value)),
+            lambda client: client.update_account(account, {"order": None, **pairs}),
+            lambda client: client.operate(action, account),
+            self._retry_transaction,
+            self._retry_refused,
+        ]
+        return rng.choice(asks)
+
+    async def _retry_transaction(self, client: AsyncClient) -> None:
+        if (
+            transaction := self._client_history.last_transaction
+        ) is not None and not self._client_history.has_lost_writes:
+            self._client_history.note_repeat(legs_of(transaction))
+            self._client_history.by_outcome(transaction, await client.create_transaction(transaction))
+
+    async def _retry_refused(self, client: AsyncClient) -> None:
+        if self._client_history.last_refused is not None and not self._client_history.has_lost_writes:
+            transfer, result = self._client_history.last_refused
+            self._client_history.note_repeat([transfer])
+            outcome = await client.create_transfer(transfer)
+            # A retry must report the first refusal's reason, or None if the client had no time to look it up.
+            is_right = outcome.result is CreateTransferResult.ID_ALREADY_FAILED and outcome.reason in (result, None)
+            self._client_history.check_retry(transfer, outcome, is_right=is_right)
+
+
+# CARD_SHARE of all runs send card requests. In those runs, they are _CARD_OPERATION_SHARE of the operations.
+CARD_SHARE: Final = 0.25
+_CARD_OPERATION_SHARE: Final = 0.5
+_TODAY: Final = Calendar().day_of(EPOCH_NS)
+_STEPS: Final = (*[POST | KEEP_REST] * 4, *[ADJUST] * 4, POST, POST | FORCED, VOID)
+
+
+class CardGenerator:
+    """Generates the requests of a card business: holds, partial captures, refunds and backdated payments."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(f"cards {seed}")
+        self.are_used = self.rng.random() < CARD_SHARE
+        # The ids of the holds and payments that were sent, whether or not they succeeded.
+        self._holds: list[str] = []
+        self._payments = ["nothing"]
+
+    def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
+        """Return a random operation, or None if another generator should choose. `single` makes a new transfer."""
+        rng = self.rng
+        if rng.random() >= _CARD_OPERATION_SHARE:
+            return None
+        choice, new = rng.random(), single()
+        if choice < 0.15 or not self._holds:
+            self._holds.append(new.id)
+            return ClientOperation([replace(new, flags=PENDING, timeout_s=rng.choice([0, 0, 2, 5]))])
+        if choice < 0.6:
+            return ClientOperation([self._step(new.id)])
+        if choice < 0.7:
+            flags, amount = rng.choice([(0, 3), (TAKE_REST, None), (TAKE_REST | FORCED, None)])
+            refund = Transfer(new.id, "", "", amount, flags=REVERSAL | flags, target_id=rng.choice(self._payments))
+            # Add both as targets of later refunds, so that a refund may be reversed, or a payment refunded again.
+            self._payments += [refund.id, refund.target_id]
+            return ClientOperation([replace(refund, value_date=rng.choice([None, None, date_of(_TODAY - 1)]))])
+        if choice < 0.82:
+            self._payments.append(new.id)
+            flags, amount = rng.choice([(0, new.amount), (FORCED, 300), (TAKE_REST, None)])
+            return ClientOperation(
+                [replace(new, flags=flags, amount=amount, value_date=date_of(_TODAY - rng.randrange(5)))]
+            )
+        return ClientOperation(ask=self._draw_action(new.debit_account))
+
+    def _step(self, id_: str) -> Transfer:
+        rng = self.rng
+        flags, hold = rng.choice(_STEPS), rng.choice(self._holds[-rng.choice([4, 4, 100]) :])
+        step = Transfer(id_, "", "", None, flags=flags, target_id=hold)
+        if flags == ADJUST:
+            return replace(step, amount=rng.choice([None, rng.randrange(200)]), timeout_s=rng.choice([0, 0, 3]))
+        self._payments.append(id_)
+        return replace(step, amount=rng.randrange(20) if flags & KEEP_REST else 150 if flags & FORCED else None)
+
+    def _draw_action(self, account: str) -> ClientAction:
+        rng = self.rng
+        ids = rng.choices(self._holds, k=2) + rng.choices(self._payments, k=2)
+        query, limit = HoldsQuery(rng.choice(["", account]), rng.choice([2, 100])), rng.choice([0, 400])
+        day = date_of(_TODAY - rng.randrange(2, 5))
+        asks: list[ClientAction] = [
+            lambda client: client.close_period(day, confirm=day, mid_month=True),
+            lambda client: client.lookup_transfers(ids),
+            lambda client: client.open_holds(query),
+            lambda client: client.period(),
+            lambda client: client.related_transfers(ids[0]),
+            lambda client: client.value_transfers(ValueQuery(account, day, limit=query.limit)),
+            lambda client: client.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, account, overdraft_limit=limit),
+        ]
+        return rng.choice(asks)
+
+    def check(self, ledger: Ledger, trace: SimTrace) -> None:
+        """Check that holds and refunds add up in the final ledger, and that no closed accounting period changed."""
+        made = [one for one in items_of(ledger.query_transfers, TransferQuery(), {}) if not one.is_successor]
+        closed = ""
+        for one in made:
+            closed = max(closed, one.reference.partition(" close_period ")[2])
+            if one.value_date and one.value_date.isoformat() <= closed:
+                raise trace.violated("a closed period never changes", f"{one} came after {closed} was closed")
+        for problem in _problems(ledger, made):
+            raise trace.violated("holds and refunds add up", problem)
+
+
+def _problems(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
+    totals, captured, refunded = dict[str, int](), Counter[str](), Counter[str]()
+    for one in made:
+        if one.flags & (PENDING | ADJUST):
+            totals[one.hold_id] = one.hold_total if one.flags & ADJUST else one.amount
+        elif one.flags & POST:
+            captured[one.hold_id] += one.amount
+            if captured[one.hold_id] > totals[one.hold_id] and not one.flags & FORCED:
+                yield f"{one} captures more than the total of {totals[one.hold_id]}"
+    days = {one.id: one.value_date or date_of(Calendar().day_of(one.timestamp)) for one in made}
+    for one in reversed(made):
+        if one.flags & REVERSAL:
+            refunded[one.target_id] += one.amount - refunded[one.id]
+            if days[one.id] < days[one.target_id]:
+                yield f"{one} counts on a day before its target, which counts on {days[one.target_id]}"
+    for one in filter(None, ledger.lookup_transfers([one.id for one in made])):
+        remaining = totals[one.id] - captured[one.id] if one.pending_status == "pending" else 0
+        due = [captured[one.id], remaining, refunded[one.id]]
+        if [one.captured or 0, one.remaining or 0, one.refunded or 0] != due or refunded[one.id] > one.amount:
+            yield f"{one} has captured, remaining and refunded {due} by its transfers"
+    reserved = Counter[str]()
+    for hold in items_of(ledger.open_holds, HoldsQuery(), {}):
+        reserved[hold.debit_account] += hold.remaining or 0
+    for account in items_of(ledger.list_accounts, AccountsQuery(), {}):
+        if account.debits_pending != reserved[account.id]:
+            yield f"the open holds of {account} reserve {reserved[account.id]}"
+
+
+# The page sizes are small, so that query results span many pages.
+PAGE_SIZES: Final = (1, 3, 20)
+# LOCAL_READ_SHARE of the queries accept a state of any age, and RECENT_READ_SHARE one that is at most AGE_MAX_S old.
+LOCAL_READ_SHARE: Final = 0.1
+RECENT_READ_SHARE: Final = 0.1
+AGE_MAX_S: Final = 0.4
+
+
+class QueryGenerator:
+    """Generates random queries of every kind about the given accounts."""
+
+    def __init__(self, rng: random.Random, accounts: list[str], client_history: ClientHistory) -> None:
+        self._rng, self._accounts, self._client_history = rng, accounts, client_history
+
+    def draw(self) -> ClientAction:
+        rng = self._rng
+        choice = rng.random()
+        read: Read = (
+            "local"
+            if choice < LOCAL_READ_SHARE
+            else AGE_MAX_S
+            if choice < LOCAL_READ_SHARE + RECENT_READ_SHARE
+            else "linearizable"
+        )
+        account, limit, is_new = rng.choice(self._accounts), rng.choice(PAGE_SIZES), rng.random() < 0.5
+        choice = rng.random()
+        if choice < 0.4:
+            ids = rng.sample(self._accounts, 2)
+            return lambda client: client.lookup_accounts(ids, read=read)
+        if choice < 0.55:
+            return self._lookup(read)
+        if choice < 0.65:
+            query = AccountQuery(account, limit=limit, newest_first=is_new)
+            return lambda client: _pages(client, query, read)
+        if choice < 0.75:
+            query = AccountQuery(account, limit=limit, newest_first=is_new, direction="debit")
+            return lambda client: client.account_balances(query, read=read)
+        if choice < 0.85:
+            time = (
+                0
+                if self._client_history.latest_time == 0
+                else rng.randint(self._client_history.first_time, self._client_history.latest_time)
+            )
+            return lambda client: client.balance_at(account, time, read=read)
+        if choice < 0.9:
+            search = TransferQuery(currency="EUR", limit=limit, newest_first=is_new)
+            return lambda client: client.query_transfers(search, read=read)
+        if choice < 0.95:
+            return lambda client: client.list_accounts(AccountsQuery(prefix="a", limit=limit), read=read)
+        return lambda client: client.trial_balance(read=read)
+
+    def _lookup(self, read: Read) -> ClientAction:
+        """Return a query that looks up the most recently created transfers, and one id that does not exist."""
+        ids = [*self._client_history.latest_made, "nobody's"]
+
+        async def ask(client: AsyncClient) -> None:
+            found = await client.lookup_transfers(ids, read=read)
+            if read == "linearizable":
+                self._client_history.check_found(ids, found)
+
+        return ask
+
+
+async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
+    """Read two pages of an account's transfers, using the first page's cursor to get the second."""
+    page = await client.account_transfers(query, read=read)
+    if not page.cursor:
+        return
+    try:
+        await client.account_transfers(
+            AccountQuery(query.account_id, limit=query.limit, newest_first=query.newest_first, cursor=page.cursor),
+            read=read,
+        )
+    except Rejected as error:
+        # If a failover lost data between the two pages, the cursor is refused. Then read from the first page again.
+        if RESTART_ADVICE not in str(error):
+            raise
+        await _pages(client, query, read)

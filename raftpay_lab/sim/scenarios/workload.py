@@ -1,0 +1,294 @@
+"""Chooses the operations of the simulated payers, and spreads them over the duration of a run.
+
+The mix includes transfers, new accounts, queries, linked chains, and holds that are posted, voided or left to expire.
+clients.py sends the operations.
+"""
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
+from raftpay_lab.sim.checks.client_history import ClientHistory
+from raftpay_lab.sim.checks.observers import BalanceSheetReader, ChangeReader
+from raftpay_lab.sim.scenarios.clients import ClientOperation, ClientProcess, Payer
+from raftpay_lab.sim.scenarios.request_generators import (
+    AdminGenerator,
+    ApplicationGenerator,
+    CardGenerator,
+    QueryGenerator,
+)
+from raftpay_lab.sim.trace import SimTrace
+from raftpay_lab.sim.world.runtime import SimScheduler
+from raftpay_lab.sim.world.sockets import FAR_ADDRESS, Sockets
+
+ACCOUNTS: Final = 12
+PROGRAMS: Final = 4
+PAYERS_EACH: Final = 10
+# Each run picks one of these values as its number of client process restarts.
+RESTARTS: Final = (0, 0, 1, 4)
+# Each run picks one of these intervals, and its payers start operations only at multiples of it. With a long interval,
+# many requests arrive together and share one command, as they do under load.
+BEATS_S: Final = (0.001, 0.08, 0.2)
+# A batch request has one of these numbers of transfers. The largest makes a log entry that is slow to replicate.
+BATCHES: Final = (2, 4, 40)
+# In this fraction of runs, clients send each list of transfers in parts of PART_EVENTS, which is just enough for the
+# longest linked chain.
+SPLITTING: Final = 0.12
+PART_EVENTS: Final = 4
+LIST_PARTS: Final = 8
+# Payers pace themselves as if only this fraction of the remaining time were usable, because faults cause outages.
+HURRY: Final = 0.4
+
+
+class Workload:
+    """Owns all simulated client processes and payers, and hands out their operations.
+
+    `nodes` has the nodes' client addresses. A total of `requests` operations is spread over about `spread_s` seconds.
+    After an outage, the payers speed up to catch up.
+    """
+
+    def __init__(
+        self,
+        nodes: list[str],
+        rng: random.Random,
+        sockets: Sockets,
+        trace: SimTrace,
+        *,
+        admin: AdminGenerator,
+        requests: int,
+        spread_s: float,
+    ) -> None:
+        self.schedule: SimScheduler = sockets.schedule
+        self.rng = rng
+        self.left, self._spread_s = requests, spread_s
+        self.answered = 0
+        self.is_closed = False
+        # The addresses of the cluster that takes over. A client switches to them once told that payments were lost.
+        self.successor_addresses: list[str] = []
+        # The number of payers that are waiting for an answer.
+        self.busy = 0
+        self.client_history = ClientHistory(trace)
+        self._number = 0
+        self._beat_s = rng.choice(BEATS_S)
+        # The ids of the holds that were created, and that no payer has tried to post or void yet.
+        self._pendings: list[str] = []
+        self._accounts = [f"a{number}" for number in range(ACCOUNTS)]
+        self._queries = QueryGenerator(rng, self._accounts, self.client_history)
+        self._admin = admin
+        self._applications: ApplicationGenerator | None = None
+        self.reader: ChangeReader | None = None
+        self.accountant: BalanceSheetReader | None = None
+        self.cards: CardGenerator | None = None
+        self._programs = [
+            ClientProcess(
+                f"127.0.0.2:{number}",
+                nodes,
+                random.Random(rng.getrandbits(64)),
+                sockets=sockets,
+                client_history=self.client_history,
+                trace=trace,
+            )
+            for number in range(1, PROGRAMS + 1)
+        ]
+        self._payers = [Payer(program, self) for program in self._programs for _ in range(PAYERS_EACH)]
+        self._restarts = random.Random(rng.getrandbits(64))
+
+    @property
+    def observers(self) -> list[ChangeReader | BalanceSheetReader]:
+        found: list[ChangeReader | BalanceSheetReader | None] = [self.reader, self.accountant]
+        return [one for one in found if one]
+
+    @property
+    def is_done(self) -> bool:
+        return self.busy == 0 and (self.left <= 0 or self.is_closed)
+
+    def split_lists(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
+        """In some runs, make clients send lists of transfers in small parts, and add a far-off payer of such lists."""
+        rng = random.Random(f"parts {seed}")
+        if rng.random() >= SPLITTING:
+            return
+        for program in self._programs:
+            program.split_lists(PART_EVENTS)
+        far = ClientProcess(
+            FAR_ADDRESS, self._programs[0].nodes, rng, sockets=sockets, client_history=self.client_history, trace=trace
+        )
+        far.split_lists(1)
+        self._programs.append(far)
+        self._payers.append(Payer(far, _Lists(self, self._single)))
+
+    def add_applications(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
+        """In some runs, add application requests and a client that follows the change events."""
+        drawn = ApplicationGenerator(seed, self.client_history)
+        if drawn.are_used:
+            rng = random.Random(f"reader {seed}")
+            program = ClientProcess(
+                "127.0.0.2:9",
+                self._programs[0].nodes,
+                rng,
+                sockets=sockets,
+                client_history=self.client_history,
+                trace=trace,
+            )
+            self._applications, self.reader = drawn, ChangeReader(program, trace)
+            self._programs.append(program)
+
+    def add_cards(self, seed: int) -> None:
+        """In some runs, add the requests of a card business."""
+        drawn = CardGenerator(seed)
+        self.cards = drawn if drawn.are_used else None
+
+    def add_accountant(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
+        """In the runs with card requests, add a client that keeps summing all balances."""
+        if self.cards is not None:
+            rng, nodes = random.Random(f"accountant {seed}"), self._programs[0].nodes
+            self._programs.append(
+                ClientProcess(
+                    "127.0.0.2:19", nodes, rng, sockets=sockets, client_history=self.client_history, trace=trace
+                )
+            )
+            self.accountant = BalanceSheetReader(self._programs[-1], trace)
+
+    def start(self) -> None:
+        first, *others = self._payers
+
+        async def open_and_live() -> None:
+            await first.run_to_completion(self._opening())
+            await first.live()
+
+        self.busy += 1
+        first.program.begin(open_and_live)
+        for payer in others:
+            self.schedule.after(self.rng.uniform(0.3, 1.0), payer.program.begin, payer.live)
+        for one in self.observers:
+            one.program.begin(one.live)
+        rng = self._restarts
+        for _ in range(rng.choice(RESTARTS)):
+            self.schedule.after(rng.uniform(1.0, self._spread_s), self._restart, rng.choice(self._programs))
+
+    def _restart(self, program: ClientProcess) -> None:
+        program.restart()
+        for one in self.observers:
+            if one.program is program:
+                program.begin(one.live)
+        for payer in self._payers:
+            if payer.program is program:
+                program.begin(payer.live)
+
+    def note_loss(self, program: ClientProcess) -> None:
+        if program.nodes is not self.successor_addresses:
+            program.nodes = self.successor_addresses
+            self.schedule.after(0.0, self._restart, program)
+
+    def end(self) -> None:
+        for program in self._programs:
+            program.loop.die()
+
+    def next_beat_s(self) -> float:
+        """Return the simulated time at which a payer starts its next operation."""
+        now_s, beat_s = self.schedule.now_s, self._beat_s
+        # Choose the think time so that all payers together spread the remaining operations over the remaining time.
+        mean_s = HURRY * len(self._payers) * max(0.0, self._spread_s - now_s) / max(1, self.left) - beat_s / 2
+        think_s = self.rng.expovariate(1 / mean_s) if mean_s > 0 else 0.0
+        return (int((now_s + think_s) / beat_s) + 1) * beat_s
+
+    def close(self) -> None:
+        """Stop handing out new operations."""
+        self.is_closed = True
+
+    def one_more(self) -> None:
+        """Let an idle payer send one more transfer, to check that the cluster still accepts writes."""
+        self.busy += 1
+        payer = self._payers[0]
+        payer.program.begin(partial(payer.run_to_completion, ClientOperation([self._single()])))
+
+    # ---- choosing the operations
+
+    def _opening(self) -> ClientOperation:
+        flags = [0, 0, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS]
+        accounts = [
+            Account(name, "EUR", flags=flags[2], overdraft_limit=400)
+            if place % 3 == 2
+            else Account(name, "EUR", flags=flags[place % 3])
+            for place, name in enumerate(self._accounts)
+        ]
+        return ClientOperation(accounts=accounts)
+
+    def next_operation(self) -> ClientOperation | None:
+        """Return the next operation for an idle payer, or None if there are no more."""
+        if self.left <= 0 or self.is_closed:
+            return None
+        self.left -= 1
+        self.busy += 1
+        return self._draw()
+
+    def _draw(self) -> ClientOperation:
+        if (action := self._admin.draw()) is not None:
+            return ClientOperation(ask=action)
+        for business in (self.cards, self._applications):
+            if business is not None and (operation := business.draw(self._single)) is not None:
+                return operation
+        rng, choice = self.rng, self.rng.random()
+        if choice < 0.20:
+            return ClientOperation(ask=self._queries.draw())
+        if choice < 0.22:
+            return ClientOperation(accounts=[Account(f"x{self._next_number()}", "EUR")])
+        if choice < 0.72:
+            return ClientOperation([self._single()])
+        if choice < 0.79:
+            return ClientOperation([self._single() for _ in range(rng.choice(BATCHES))])
+        if choice < 0.85:
+            chain = [self._single(TransferFlag.LINKED) for _ in range(rng.randint(1, 3))]
+            return ClientOperation([*chain, self._single()])
+        if choice < 0.92 or not self._pendings:
+            pending = self._single(TransferFlag.PENDING, timeout_s=rng.choice([0, 0, 1, 2]))
+            return ClientOperation([pending], pending=pending.id)
+        target = self._pendings.pop(rng.randrange(len(self._pendings)))
+        flag = rng.choice([TransferFlag.POST_PENDING, TransferFlag.VOID_PENDING])
+        return ClientOperation([Transfer(self._next_number(), "", "", None, flags=flag, target_id=target)])
+
+    def _next_number(self) -> str:
+        self._number += 1
+        return f"t{self._number}"
+
+    def _single(self, flags: int = 0, timeout_s: int = 0) -> Transfer:
+        debit, credit = self._two_accounts()
+        amount = 1 + int(100 * self.rng.random())
+        return Transfer(self._next_number(), debit, credit, amount, flags=flags, timeout_s=timeout_s)
+
+    def _two_accounts(self) -> list[str]:
+        """Draw two different accounts. `Random.sample` would take four times as long."""
+        first, step = int(ACCOUNTS * self.rng.random()), 1 + int((ACCOUNTS - 1) * self.rng.random())
+        return [self._accounts[first], self._accounts[(first + step) % ACCOUNTS]]
+
+    def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
+        self.answered += 1
+        self.busy -= 1
+        if operation.pending and is_made:
+            self._pendings.append(operation.pending)
+
+
+class _Lists:
+    """Supplies a far-off payer with lists of transfers nonstop, so that every fault interrupts a partly sent list.
+
+    These lists do not count towards the workload's `requests`. `draw` makes one transfer.
+    """
+
+    def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:
+        self._workload, self._draw = workload, draw
+
+    def next_operation(self) -> ClientOperation | None:
+        if self._workload.left <= 0 or self._workload.is_closed:
+            return None
+        self._workload.busy += 1
+        return ClientOperation([self._draw() for _ in range(LIST_PARTS)])
+
+    def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
+        self._workload.busy -= 1
+
+    def next_beat_s(self) -> float:
+        return self._workload.schedule.now_s
+
+    def note_loss(self, program: ClientProcess) -> None:
+        self._workload.note_loss(program)

@@ -1,0 +1,120 @@
+"""Defines the in-memory state of a simulated node's process, and a state machine that reports to the checks."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from raftpay.history.archive import Archive
+from raftpay.ledger import Command, Ledger, Results
+from raftpay.raft.node import RaftNode
+from raftpay.raft.transport import PeerEvents
+from raftpay.replica.replica import Replica
+from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine, ReplicaSnapshot
+from raftpay.replica.stored import StoredReplica
+from raftpay.server.node import Node
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.snapshots import SnapshotStore
+from raftpay_lab.sim.checks.invariants import RaftInvariants
+from raftpay_lab.sim.checks.message_checks import TimingChecker
+from raftpay_lab.sim.checks.scrub_checks import WatchedScrubbing
+from raftpay_lab.sim.world.instrumented_parts import (
+    WatchedArchive,
+    WatchedHardState,
+    WatchedJournal,
+    WatchedRaft,
+    WatchedStore,
+)
+from raftpay_lab.sim.world.sockets import ConnectedLoop
+
+if TYPE_CHECKING:
+    from raftpay.native.applying import TransferCommand
+
+NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
+
+
+class _NumberedSnapshot(ReplicaSnapshot):
+    """A snapshot prefixed with its last applied index, so that a restore can be compared with the log at that index."""
+
+    def __init__(self, snapshot: ReplicaSnapshot, applied_index: int) -> None:
+
+        def chunks() -> Iterator[bytes]:
+            yield applied_index.to_bytes(8, "big")
+            yield from snapshot.chunks()
+
+        self.chunks, self.release, self.files = chunks, snapshot.release, snapshot.files
+        self.note_stored, self._ledger = snapshot.note_stored, snapshot._ledger
+
+
+class WatchedMachine(LedgerStateMachine):
+    def __init__(self, ledger: Ledger, archive: Archive, process: "SimProcess", invariants: RaftInvariants) -> None:
+        super().__init__(ledger, archive)
+        self._process, self._invariants, self._observed_ledger = process, invariants, ledger
+
+    def snapshot(self) -> ReplicaSnapshot:
+        return _NumberedSnapshot(super().snapshot(), self._process.applied_index)
+
+    def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
+        stream = iter(chunks)
+        index = int.from_bytes(next(stream), "big")
+        become = super().load(stream)
+
+        def watched() -> object:
+            was = become()
+            self._invariants.counts.snapshots_installed += self._process.is_open
+            self._invariants.restored(self._process, index, self._observed_ledger.state_digest())
+            return was
+
+        return watched
+
+    def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
+        """Decode a command. The simulated next release changes only the version byte, so reset that byte first."""
+        is_next = self._process.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
+        return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)
+
+    def apply(self, index: int, payload: bytes) -> list[Results]:
+        if self._process.is_open:
+            self._invariants.synchronous.note_applied(index, is_synchronous=self.synchronous_term > 0)
+        results = super().apply(index, payload)
+        self._invariants.applied(self._process, index, payload, results)
+        return results
+
+
+class WatchedFiles(StoredReplica):
+    """A stored replica whose parts have the simulator's instrumented types."""
+
+    journal: WatchedJournal
+    hard_state: WatchedHardState
+    snapshots: WatchedStore
+    archive: WatchedArchive
+
+
+class WatchedReplica(Replica):
+    raft: WatchedRaft
+    scrubber: WatchedScrubbing
+
+
+class SimProcess:
+    """A node's process, from its start until it ends. `release` is the newest command version that it knows."""
+
+    def __init__(self, name: str, loop: ConnectedLoop, release: int) -> None:
+        self.name, self.loop, self.release = name, loop, release
+        self.replica: WatchedReplica
+        self.journal: WatchedJournal
+        self.hard_state: HardStateFile
+        self.snapshots: SnapshotStore
+        self.raft: RaftNode
+        self.timing_checker: TimingChecker
+        self.events: PeerEvents
+        self.node: Node
+        # This is false until the process has opened its storage and joined the cluster.
+        self.is_open = False
+        self.commit_seen = 1
+        self.role_seen = "follower"
+        # The node's role, term, commit index and membership index at the last check of the invariants.
+        self.standing_seen: tuple[int, int, int, int] | None = None
+        self.applied_index = 1
+        # The incarnation (random id) that the data directory had when this process started.
+        self.first_incarnation = 0
+        # For each peer, the true simulated time at which it last answered a heartbeat from this node.
+        self.heard_s: dict[str, float] = {}
+        # The node to which this one is handing leadership, or "" to let Raft choose.
+        self.successor = ""
