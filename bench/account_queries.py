@@ -24,7 +24,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.slices import DiskJob, Slices
 from raftpay.protocol import BalancesRequest
-from raftpay.server.query_replies import sum_part
+from raftpay.server.queries.query_replies import sum_part
 
 
 def account_id(number: int) -> str:

@@ -25,7 +25,7 @@ from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.server.process import tune_allocator
-from raftpay.server.requests import build_command, check_create_accounts, check_create_transfers
+from raftpay.server.writes.requests import build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
 from raftpay_lab.bench import shapes

@@ -21,7 +21,7 @@ from raftpay.ledger.types import BATCH_EVENTS_MAX as FULL
 from raftpay.ledger.types import LEGS_MAX, TIME_MAX, CreateTransfers, Step
 from raftpay.local.cluster import LocalCluster
 from raftpay.protocol import Role
-from raftpay.server.write_replies import ROWS_MAX
+from raftpay.server.writes.write_replies import ROWS_MAX
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
 from raftpay.wire.tls import client_tls
 

@@ -37,7 +37,7 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.log import REGULAR
 from raftpay.replica.state_machine import LedgerStateMachine
-from raftpay.server.requests import build_command, check_create_transfers
+from raftpay.server.writes.requests import build_command, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Entry
 from raftpay.storage.journal_format import cluster_hash

@@ -24,9 +24,9 @@ from raftpay.ledger import Account, AccountQuery, Ledger, Transfer
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import BalanceAt, HistoryRequest, LookupRequest, Operation, Operations, Request
-from raftpay.server.ledger_queries import QUERIES, QueryContext
 from raftpay.server.process import tune_allocator
-from raftpay.server.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
+from raftpay.server.queries.ledger_queries import QUERIES, QueryContext
+from raftpay.server.writes.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
 

@@ -18,7 +18,7 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 from raftpay.local.sickness import Sickness
 from raftpay.relay.relay import _METRICS as RELAY_METRICS
-from raftpay.server.monitoring import status_metrics
+from raftpay.server.watch.monitoring import status_metrics
 from tests.conftest import QUICK
 from tests.health.fake_indicators import Story
 from tests.health.test_diagnosis import REPORTED

@@ -20,7 +20,7 @@ from raftpay.failover.host_restore import first_members
 from raftpay.protocol import Operations, Rejoin
 from raftpay.protocol.recovery import RejoinState
 from raftpay.raft.configurations import bootstrap_id, encode_members
-from raftpay.server.calls import METHOD_NOT_FOUND, UNAVAILABLE, UNKNOWN
+from raftpay.server.rpc.calls import METHOD_NOT_FOUND, UNAVAILABLE, UNKNOWN
 from raftpay.wire.rpc import decode_value
 
 _PAUSE_S: Final = 0.2

@@ -10,7 +10,7 @@ The first host chooses the log entry, and prints a *ticket*. The other hosts res
    with the bootstrap id, so that the command notices this before it writes anything.
 3. Nobody can restore the first node with a ticket, because it would get the same directory id again.
 
-The ledger cannot be opened before a majority of the nodes vote (server/recovery_operations.py).
+The ledger cannot be opened before a majority of the nodes vote (server/operations/recovery_operations.py).
 """
 
 import hashlib

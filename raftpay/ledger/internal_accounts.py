@@ -17,7 +17,7 @@ RUNS_ACCOUNT: Final = "raftpay:runs"
 FILE_HASH_LENGTH: Final = 32
 BENCH_PREFIX: Final = "raftpay:bench:"
 # To record who placed a hold, the leader sends a transfer that is meant to fail, so that only its id is stored
-# (server/ownership_marks.py). Such ids start with this prefix.
+# (server/writes/ownership_marks.py). Such ids start with this prefix.
 MARK_PREFIX: Final = "raftpay:mark:"
 # These are the ISO 4217 codes for "no currency" and for testing.
 NO_CURRENCY: Final = "XXX"

@@ -22,7 +22,7 @@ Below, CONTENT is the digest of a version's bytes, HISTORY is that of the first 
     file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
     like:DAY:TURN                               numbers the day's runs of files without ids, see overlap.py
 
-A new kind of record must reuse one of these prefixes, since nodes protect only those (server/account_scope.py).
+A new kind of record must reuse one of these prefixes, since nodes protect only those (server/writes/account_scope.py).
 
 The ledger accepts an id only once. So if two commands begin different versions at the same time, the second one fails
 to write its record and notices the first.

@@ -3,7 +3,7 @@
 1. The cluster stores the cursor and the lease. The relay also writes the cursor to a local file named after the
    endpoint. A second file, NAME.state, records what it wrote, so that an operator's edit is noticed and obeyed.
 2. Otherwise the more recently saved cursor wins. That can be the local one, because a restore rolls back the cursor in
-   the cluster (server/relay_positions.py).
+   the cluster (server/operations/relay_positions.py).
 3. While the cluster cannot store cursors, only the local file is used, and the endpoint has no lease.
 4. The cluster may itself need a lease, from its backup storage, to keep a standby from taking over. The relay stops
    sending before that lease ends. Otherwise it could deliver lost events after the standby's relay has announced their

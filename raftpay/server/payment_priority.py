@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.config import MIB
-from raftpay.server.calls import Call, CallerConnection
+from raftpay.server.rpc.calls import Call, CallerConnection
 
 # Queries give the event loop back after SLICE_S, or after SHORT_SLICE_S if the log has grown within _PAYING_S.
 SLICE_S: Final = 0.002

@@ -187,7 +187,7 @@ async def _run_once(
     check_files_are_back(config.node(name).data)
     if metrics := config.node(name).metrics:
         # Import this before the node starts, because the slow import would otherwise stall its event loop.
-        from raftpay.server.monitoring import HealthPort  # noqa: PLC0415
+        from raftpay.server.watch.monitoring import HealthPort  # noqa: PLC0415
     node = await Node.start(config, name, is_stopping=stop.done)
     if on_start is not None:
         on_start(node)

@@ -3,9 +3,9 @@
 from raftpay.raft.messages import TargetAccess
 from raftpay.replica.automatic_steps import pause_of
 from raftpay.replica.replica import ReplicatedLedger
-from raftpay.server.group_commit import GroupCommit
 from raftpay.server.lifecycle import Lifecycle
 from raftpay.server.protection import FencePort, ProbePort, TailPort
+from raftpay.server.writes.group_commit import GroupCommit
 
 
 class ServerRaftHost:

@@ -41,34 +41,44 @@ from raftpay.protocol import (
     TransfersRequest,
 )
 from raftpay.replica.replica import Replica
-from raftpay.server import account_scope, query_replies, requests
-from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
-from raftpay.server.admin_operations import AdminOperations, AutomationOperations
 from raftpay.server.backup_mode import BackupMode
-from raftpay.server.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
-from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
-from raftpay.server.change_feed import ChangeWaiters
-from raftpay.server.create_operations import CreateOperations
-from raftpay.server.cursor_epoch import CursorEpoch
-from raftpay.server.epoch_changer import EpochChanger
-from raftpay.server.group_commit import GroupCommit
-from raftpay.server.ledger_actions import check_action
-from raftpay.server.ledger_queries import ALL_ACCOUNTS as _ALL
-from raftpay.server.ledger_queries import NAMED_ACCOUNT as _NAMED
-from raftpay.server.ledger_queries import NO_ACCOUNT as _NONE
-from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
 from raftpay.server.lifecycle import Lifecycle
+from raftpay.server.operations.admin_operations import AdminOperations, AutomationOperations
+from raftpay.server.operations.epoch_changer import EpochChanger
+from raftpay.server.operations.recovery_operations import EpochOperations, LossOperations
+from raftpay.server.operations.relay_positions import RelayOperations
+from raftpay.server.operations.status_reporter import StatusReporter
 from raftpay.server.payment_priority import PaymentPriority
 from raftpay.server.protection import HostPort, Protection
-from raftpay.server.query_replies import strip_lineage, with_lineage
-from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
-from raftpay.server.recovery_operations import EpochOperations, LossOperations
-from raftpay.server.relay_positions import RelayOperations
-from raftpay.server.scope_check import screened
-from raftpay.server.status_reporter import StatusReporter
+from raftpay.server.queries import query_replies
+from raftpay.server.queries.change_feed import ChangeWaiters
+from raftpay.server.queries.cursor_epoch import CursorEpoch
+from raftpay.server.queries.ledger_queries import ALL_ACCOUNTS as _ALL
+from raftpay.server.queries.ledger_queries import NAMED_ACCOUNT as _NAMED
+from raftpay.server.queries.ledger_queries import NO_ACCOUNT as _NONE
+from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
+from raftpay.server.queries.query_replies import strip_lineage, with_lineage
+from raftpay.server.queries.reads import LIGHT_ROWS_MAX, LinearizableReads
+from raftpay.server.rpc.callers import UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
+from raftpay.server.rpc.calls import (
+    BAD_TOKEN,
+    FORBIDDEN,
+    INVALID,
+    OVERLOADED,
+    RESTORED,
+    UNAVAILABLE,
+    Call,
+    RefusalSender,
+)
+from raftpay.server.rpc.tokens import TokenTracker, granted_access
 from raftpay.server.synchronous_backup import SynchronousBackupOperations
-from raftpay.server.tokens import TokenTracker, granted_access
-from raftpay.server.write_replies import RecordReturningCall
+from raftpay.server.writes import account_scope, requests
+from raftpay.server.writes.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
+from raftpay.server.writes.create_operations import CreateOperations
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.ledger_actions import check_action
+from raftpay.server.writes.scope_check import screened
+from raftpay.server.writes.write_replies import RecordReturningCall
 
 # The size limit for requests other than batches and lookups. Decoding a larger one could block the event loop.
 REQUEST_BYTES_MAX: Final = MIB

@@ -17,11 +17,11 @@ from raftpay.replica.automatic_steps import BY
 from raftpay.replica.backup_mode import begin_event, end_event
 from raftpay.replica.replica import ReplicatedLedger
 from raftpay.server.backup_mode import BackupMode
-from raftpay.server.calls import UNAVAILABLE, Call
-from raftpay.server.group_commit import GroupCommit
 from raftpay.server.protection import FencePort, Protection, TailPort
-from raftpay.server.reads import LinearizableReads
-from raftpay.server.requests import check_single_request
+from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.rpc.calls import UNAVAILABLE, Call
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.requests import check_single_request
 from raftpay.storage.background import pause
 
 logger = logging.getLogger("raftpay.node")

@@ -1,4 +1,4 @@
-"""Checks that a running node's journal and hard state are still in its data directory, for server/data_watch.py.
+"""Checks that a running node's journal and hard state are still in its data directory, for server/watch/data_watch.py.
 
 Writes to an open file still succeed after the file was deleted, replaced or hidden by a mount, but are lost at the next
 start. So the paths are compared with the files that the node has open, and with what it has written.

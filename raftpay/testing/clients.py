@@ -11,9 +11,9 @@ from raftpay.client import AsyncClient, Client
 from raftpay.client.connection import Connection, ConnectionPool
 from raftpay.errors import Rejected
 from raftpay.protocol import Operations
-from raftpay.server.callers import LOCAL, Caller
-from raftpay.server.calls import Call
-from raftpay.server.rpc_calls import RpcCall, begin_request
+from raftpay.server.rpc.callers import LOCAL, Caller
+from raftpay.server.rpc.calls import Call
+from raftpay.server.rpc.rpc_calls import RpcCall, begin_request
 from raftpay.testing.ledger import InMemoryLedger
 from raftpay.wire.rpc import RpcDecoder, RpcRequest
 from raftpay.wire.tls import OutgoingTls

@@ -22,12 +22,12 @@ from raftpay.ledger.records import TransactionResults
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operation, Operations, Role, Welcome
 from raftpay.protocol.ledger_state import LedgerState
-from raftpay.server.calls import INVALID, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
-from raftpay.server.ledger_actions import ActionRequest, check_action
-from raftpay.server.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
-from raftpay.server.query_replies import ledger_clock, strip_lineage
-from raftpay.server.requests import CheckedRequest, build_command, with_caller
-from raftpay.server.write_replies import find_receipts, transaction_ids
+from raftpay.server.queries.ledger_queries import QUERIES, QueryContext, QueryFunction, changes_page
+from raftpay.server.queries.query_replies import ledger_clock, strip_lineage
+from raftpay.server.rpc.calls import INVALID, TOO_LARGE, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call
+from raftpay.server.writes.ledger_actions import ActionRequest, check_action
+from raftpay.server.writes.requests import CheckedRequest, build_command, with_caller
+from raftpay.server.writes.write_replies import find_receipts, transaction_ids
 from raftpay.wire.loop_thread import real_lock
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 

@@ -15,7 +15,7 @@ from raftpay.ledger.types import Operate, OperatorAction, Transaction, UpdateAcc
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
-from raftpay.server import requests
+from raftpay.server.writes import requests
 from raftpay.storage.directory import DataDirectory
 from tests.history.histories import STORE, run
 from tests.replica.test_replay import CLUSTER, OPTIONS, write_snapshot

@@ -11,7 +11,7 @@ from raftpay.history.archive import Archive
 from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Account, AccountQuery, Ledger, Transfer, TransferQuery
 from raftpay.replica.state_machine import LedgerStateMachine
-from raftpay.server import requests
+from raftpay.server.writes import requests
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.analytics import ledgers
 from tests.analytics.ledgers import CLUSTER, DAY, SIZES, START

@@ -26,7 +26,7 @@ from raftpay.local.ports import free_pairs
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import EpochChange, encode_epoch_change
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
-from raftpay.server.requests import build_command, check_single_request
+from raftpay.server.writes.requests import build_command, check_single_request
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import run
 from tests.analytics import interrupted_export

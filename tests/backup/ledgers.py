@@ -15,7 +15,7 @@ from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import NO_OP
 from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
-from raftpay.server.requests import check_create_accounts, check_create_transfers
+from raftpay.server.writes.requests import check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal_format import cluster_hash

@@ -13,7 +13,7 @@ import yaml
 
 from raftpay.backup import log_shipper
 from raftpay.backup.keys import make_key_files
-from raftpay.server.monitoring import status_metrics
+from raftpay.server.watch.monitoring import status_metrics
 from tests.server.cluster import backup_to, run_scenario, until
 from tests.test_deploy import ROOT
 

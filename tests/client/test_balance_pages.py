@@ -12,7 +12,7 @@ from raftpay.client.reports import later_pages
 from raftpay.ledger import AMOUNT_MAX, days
 from raftpay.ledger.slices import run_slices
 from raftpay.protocol import Operations
-from raftpay.server import query_replies
+from raftpay.server.queries import query_replies
 from tests.ledger.test_report_queries import DAY, Pair, go_on
 
 

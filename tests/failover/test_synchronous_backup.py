@@ -20,8 +20,9 @@ from raftpay.errors import CursorLost, NotCommitted, OutcomeUnknown, Rejected, S
 from raftpay.failover import fence, standby, takeover
 from raftpay.health.conditions import evidence_in
 from raftpay.ledger import AccountsQuery, Transfer
-from raftpay.server import backup_mode, cursor_epoch
+from raftpay.server import backup_mode
 from raftpay.server.node import HOLD_VARIABLE, Node
+from raftpay.server.queries import cursor_epoch
 from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
 from tests.failover.test_standby import has, pay
 from tests.reconcile.test_report import raftpay

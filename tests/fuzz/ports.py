@@ -20,8 +20,8 @@ from raftpay.protocol import NewAccess, Role
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, decode, encode
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
-from raftpay.server.callers import UNAUTHENTICATED, token_hash
-from raftpay.server.rpc_server import LOG_IN_BYTES_MAX, RpcServer
+from raftpay.server.rpc.callers import UNAUTHENTICATED, token_hash
+from raftpay.server.rpc.rpc_server import LOG_IN_BYTES_MAX, RpcServer
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.tls import ANY_NODE, NodeTls, client_name, client_tls, node_name

@@ -37,7 +37,7 @@ from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import AUDIT_ACCOUNT, COMMAND_VERSION, AuditEvent, Operate, OperatorAction, UpdateAccount
-from raftpay.server.query_replies import LookupReply
+from raftpay.server.queries.query_replies import LookupReply
 from raftpay.storage.disk import RealDisk
 from tests.history.histories import CALLERS, CODES, PAIRS, PLAIN, REFERENCES, run
 from tests.history.test_account_history import NAMES, garbled, transfer

@@ -34,7 +34,7 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.server.write_replies import find_receipts
+from raftpay.server.writes.write_replies import find_receipts
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 RESULTS = {CreateAccounts: CreateAccountResult, CreateTransfers: CreateTransferResult, Operate: OperatorResult}

@@ -31,7 +31,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.snapshot.writer import LedgerSnapshot
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.server.write_replies import find_receipts
+from raftpay.server.writes.write_replies import find_receipts
 from tests.ledger.model import LedgerModel
 from tests.ledger.model_cards import FORCED
 from tests.ledger.model_state import BALANCES

@@ -26,7 +26,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
-from raftpay.server.change_feed import changes_after
+from raftpay.server.queries.change_feed import changes_after
 from raftpay_lab.sim.checks.mirror import LedgerMirror
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real

@@ -32,7 +32,7 @@ from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables import totals
 from raftpay.protocol import Operations
-from raftpay.server import query_replies
+from raftpay.server.queries import query_replies
 from tests.history.test_queries_against_model import OnDisk
 from tests.ledger.model import LedgerModel
 from tests.ledger.real import Real, pages

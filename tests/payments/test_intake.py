@@ -33,9 +33,9 @@ from raftpay.payments.register import FileRegister, FileRun, register_record
 from raftpay.payments.versions import EarlierPayments
 from raftpay.payments.worker_pool import WorkerPool
 from raftpay.protocol import Operations
-from raftpay.server.account_scope import scope_violation
-from raftpay.server.requests import check_create_transfers
 from raftpay.server.service import HANDLERS
+from raftpay.server.writes.account_scope import scope_violation
+from raftpay.server.writes.requests import check_create_transfers
 from raftpay_cli.root import run
 from tests.payments.dialects import workbook
 from tests.payments.scripted_node import Fate, ScriptedNode

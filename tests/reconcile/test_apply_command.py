@@ -12,8 +12,8 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.ledger import CreateTransfers
 from raftpay.ledger.types import Step
 from raftpay.protocol import Operations, ReplayRequest, Role
-from raftpay.server.callers import known_client
-from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc.callers import known_client
+from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.cli.usage import assert_usage_error
 from tests.reconcile.test_report import raftpay
 from tests.server.cluster import STEADY, backup_to, run_scenario, until

@@ -195,11 +195,11 @@ def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, m
                 with pytest.raises(Rejected, match=r"one of webhook\.shop@\w+, webhook\.shop@"):
                     await ledger.admin._ask(Operations.steer_relay, SteerRelayRequest("resume", "shop"))
 
-                monkeypatch.setattr("raftpay.server.relay_positions.LEASE_S", 0)
+                monkeypatch.setattr("raftpay.server.operations.relay_positions.LEASE_S", 0)
                 assert (await report(own, "two", end.cursor)).holder == "one"
                 assert (await report(own, "two", end.cursor, first.time)).holder == "two"
 
-                monkeypatch.setattr("raftpay.server.relay_positions.ENDPOINTS_OF_OWNER_MAX", 1)
+                monkeypatch.setattr("raftpay.server.operations.relay_positions.ENDPOINTS_OF_OWNER_MAX", 1)
                 assert await report(own, "one", "start", name="webhook.more") is None
                 await ledger.admin.remove_access("x")
                 assert [one.owner for one in await listed(ledger)] == ["relay"]
@@ -273,7 +273,7 @@ async def open_and_pay(cluster, *ids):
 
 @pytest.mark.long
 def test_after_a_loss_a_receiver_rewinds_or_gets_nothing_and_a_copy_is_mute(run_cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("raftpay.server.relay_positions.LEASE_S", 1)
+    monkeypatch.setattr("raftpay.server.operations.relay_positions.LEASE_S", 1)
     (target := tmp_path / "target").mkdir()
 
     async def scenario():
@@ -331,7 +331,7 @@ async def stops_until_its_file_is_edited(cluster, folder, monkeypatch):
         (file := folder / "relay-positions/webhook.shop").parent.mkdir(parents=True)
         file.write_text((await client.changes_page(rewinds=True)).items[1].cursor)
         with monkeypatch.context() as patch:
-            patch.setattr("raftpay.server.relay_positions.may_relay", lambda *_: False)
+            patch.setattr("raftpay.server.operations.relay_positions.may_relay", lambda *_: False)
             with pytest.raises(CursorLost, match="after sequence 3") as told:
                 await Relay(client, configured(folder, shop.table()), folder).run()
             file.write_text(re.search(r"write (\S+) into", told.value.args[0])[1])

@@ -17,7 +17,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
-from raftpay.server.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
+from raftpay.server.writes.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.journal_format import cluster_hash

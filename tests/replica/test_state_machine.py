@@ -16,7 +16,12 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.replica.state_machine import LedgerStateMachine
-from raftpay.server.requests import build_command, check_create_accounts, check_create_transfers, check_single_request
+from raftpay.server.writes.requests import (
+    build_command,
+    check_create_accounts,
+    check_create_transfers,
+    check_single_request,
+)
 
 ACCOUNTS = [Account("alice", "EUR"), Account("bob", "EUR")]
 PAYMENT = Transfer("t1", "alice", "bob", 100)

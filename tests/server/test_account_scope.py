@@ -5,9 +5,9 @@ from msgspec.msgpack import encode
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
 from raftpay.protocol import Operations
-from raftpay.server.account_scope import scope_violation
-from raftpay.server.requests import check_create_accounts, check_create_transfers
 from raftpay.server.service import HANDLERS
+from raftpay.server.writes.account_scope import scope_violation
+from raftpay.server.writes.requests import check_create_accounts, check_create_transfers
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 

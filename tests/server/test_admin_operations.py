@@ -29,8 +29,8 @@ from raftpay.ledger import (
 )
 from raftpay.protocol import Role
 from raftpay.replica.epochs import Epoch
-from raftpay.server import rpc_server
 from raftpay.server.node import Node
+from raftpay.server.rpc import rpc_server
 from raftpay.wire.rpc import encode_request
 from raftpay.wire.tls import client_tls
 from tests.server.cluster import Cluster, run_scenario, until
@@ -64,7 +64,7 @@ async def level(cluster: Cluster) -> None:
 @pytest.fixture
 def no_hang_ups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each second a node hangs up on revoked callers, whose next request would then be refused at the login."""
-    monkeypatch.setattr("raftpay.server.rpc_server.CHECK_INTERVAL_S", 3600.0)
+    monkeypatch.setattr("raftpay.server.rpc.rpc_server.CHECK_INTERVAL_S", 3600.0)
 
 
 @pytest.mark.usefixtures("no_hang_ups")

@@ -6,8 +6,8 @@ from contextlib import AbstractAsyncContextManager
 from raftpay.errors import ProtocolError
 from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import OPERATIONS, LookupRequest, Operations, Role, Write
-from raftpay.server.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
-from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
+from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.server.cluster import Cluster, run_scenario, until
 from tests.server.test_calls import Collected
 

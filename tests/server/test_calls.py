@@ -10,9 +10,9 @@ from raftpay.errors import (
     ProtocolError,
     RaftpayError,
 )
-from raftpay.server.callers import LOCAL, Caller
-from raftpay.server.calls import RefusalSender
-from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc.callers import LOCAL, Caller
+from raftpay.server.rpc.calls import RefusalSender
+from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse
 
 ADDRESSES = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}

@@ -165,8 +165,8 @@ def test_replies_that_are_encoded_and_written_in_pieces_arrive_whole(run_cluster
             await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
             await client.create_transfers([Transfer(f"t{n}", "a", "b", n, metadata={"é": "x"}) for n in range(100)])
             whole = await client.changes_page()
-            monkeypatch.setattr("raftpay.server.change_feed._ITEMS_AT_ONCE", 1)
-            monkeypatch.setattr("raftpay.server.rpc_server._PIECE_BYTES", 701)
+            monkeypatch.setattr("raftpay.server.queries.change_feed._ITEMS_AT_ONCE", 1)
+            monkeypatch.setattr("raftpay.server.rpc.rpc_server._PIECE_BYTES", 701)
 
             assert await asyncio.gather(*(client.changes_page() for _ in range(5))) == [whole] * 5
             assert len(whole.items) == 102

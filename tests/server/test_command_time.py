@@ -1,11 +1,11 @@
-"""What times commands get (raftpay/server/command_time.py), in seconds."""
+"""What times commands get (raftpay/server/writes/command_time.py), in seconds."""
 
 import pytest
 
 from raftpay.errors import ClockError
 from raftpay.ledger import TIME_MAX, Ledger
 from raftpay.ledger.types import Command
-from raftpay.server.command_time import CommandTime
+from raftpay.server.writes.command_time import CommandTime
 
 S = 10**9
 

@@ -8,8 +8,8 @@ from raftpay import Account, AccountQuery, AsyncClient, Transfer
 from raftpay.ledger import Access, AuditEvent, Command
 from raftpay.protocol import HistoryRequest, Operations
 from raftpay.raft.node_health import STARVED, HealthMonitor
-from raftpay.server.callers import known_client
-from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc.callers import known_client
+from raftpay.server.rpc.rpc_calls import RpcCall
 from tests.server.cluster import run_scenario, until
 from tests.server.test_calls import Collected
 

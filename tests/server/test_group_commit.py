@@ -18,11 +18,11 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.replica.state_machine import COMMAND_VERSION
-from raftpay.server.group_commit import OVERTAKING_MAX
 from raftpay.server.node import Node
-from raftpay.server.proposer import ROUND_TRIP_STEP_US
-from raftpay.server.requests import check_create_transfers
-from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc.rpc_calls import RpcCall
+from raftpay.server.writes.group_commit import OVERTAKING_MAX
+from raftpay.server.writes.proposer import ROUND_TRIP_STEP_US
+from raftpay.server.writes.requests import check_create_transfers
 from tests.server.cluster import Cluster, run_scenario, until
 from tests.server.test_calls import Collected
 
@@ -360,7 +360,7 @@ def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(
     run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # One command in flight, however long round trips take on a busy machine.
-    monkeypatch.setattr("raftpay.server.proposer.ROUND_TRIP_STEP_US", 10**9)
+    monkeypatch.setattr("raftpay.server.writes.proposer.ROUND_TRIP_STEP_US", 10**9)
 
     async def scenario() -> None:
         async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:

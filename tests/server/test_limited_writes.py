@@ -33,9 +33,9 @@ from raftpay.ledger import (
 from raftpay.ledger.command_codec import encode_events
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.protocol import Role
-from raftpay.server.callers import token_hash
-from raftpay.server.ownership_marks import _mark, _mark_id
-from raftpay.server.requests import CheckedRequest, build_command, check_single_request
+from raftpay.server.rpc.callers import token_hash
+from raftpay.server.writes.ownership_marks import _mark, _mark_id
+from raftpay.server.writes.requests import CheckedRequest, build_command, check_single_request
 from raftpay.wire.tls import client_tls
 from tests.server.cluster import Client, Cluster, run_scenario, until
 from tests.server.test_admin_operations import level, running
@@ -171,7 +171,7 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
 
     async def scenario() -> None:
         monkeypatch.setattr("raftpay.server.node.COMMAND_VERSION", 3)
-        monkeypatch.setattr("raftpay.server.proposer.VERSION_MIN", 3)
+        monkeypatch.setattr("raftpay.server.writes.proposer.VERSION_MIN", 3)
         async with with_shop(tmp_path) as ledger:
             admin, cluster, token = ledger.admin, ledger.cluster, new_token("old")
             # The log as release 0.1 wrote it: holds and a token, all without marks.

@@ -11,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftpay.indicators import INDICATORS, PEER_INDICATORS
 from raftpay.ledger import Transfer
 from raftpay.local.ports import free_ports
-from raftpay.server import monitoring
-from raftpay.server.monitoring import HealthPort
+from raftpay.server.watch import monitoring
+from raftpay.server.watch.monitoring import HealthPort
 from tests.server.cluster import STEADY, run_scenario, until
 
 

@@ -9,9 +9,9 @@ import uvloop
 
 from raftpay.config import LimitsConfig
 from raftpay.server.payment_priority import COSTLY_S, HUGE_BYTES, REST_S_MAX, SHORT_SLICE_S, SLICE_S, PaymentPriority
-from raftpay.server.reads import QueryScheduler
-from raftpay.server.rpc_calls import RpcCall
-from raftpay.server.rpc_server import RpcServer
+from raftpay.server.queries.reads import QueryScheduler
+from raftpay.server.rpc.rpc_calls import RpcCall
+from raftpay.server.rpc.rpc_server import RpcServer
 from raftpay.wire.rpc import encode_request
 from raftpay_lab.sim.world.runtime import NodeLoop, SimScheduler
 from tests.server.test_calls import Collected

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 from raftpay.config import LimitsConfig
 from raftpay.ledger.slices import LongWork, as_disk_job
-from raftpay.server.calls import Call
 from raftpay.server.payment_priority import PaymentPriority
-from raftpay.server.reads import QueryScheduler
-from raftpay.server.rpc_calls import RpcCall
-from raftpay.server.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
+from raftpay.server.queries.reads import QueryScheduler
+from raftpay.server.rpc.calls import Call
+from raftpay.server.rpc.rpc_calls import RpcCall
+from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
 from raftpay.wire.rpc import encode_request
 from tests.server.cluster import run_scenario, until
 from tests.server.test_calls import Collected

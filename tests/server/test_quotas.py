@@ -134,7 +134,7 @@ def test_an_action_on_an_account_does_not_overtake_its_creation_near_the_quota(r
 def test_a_retry_whose_first_attempt_commits_while_it_is_counted_is_not_told_that_nothing_was_written(
     run_cluster, monkeypatch
 ):
-    monkeypatch.setattr("raftpay.server.quotas.ROWS_PER_SLICE", 1)
+    monkeypatch.setattr("raftpay.server.writes.quotas.ROWS_PER_SLICE", 1)
 
     async def scenario():
         async with run_cluster(LIMITS) as cluster:

@@ -60,7 +60,7 @@ async def with_history(cluster):
 @pytest.fixture(autouse=True)
 def no_time_runs_out(monkeypatch):
     monkeypatch.setattr("raftpay.server.payment_priority.RECENT_S", 1000.0)
-    monkeypatch.setattr("raftpay.server.read_ahead._TURN_WAIT_SHARE", 1000.0)
+    monkeypatch.setattr("raftpay.server.writes.read_ahead._TURN_WAIT_SHARE", 1000.0)
 
 
 async def assert_same_ledgers(cluster, leader):
@@ -160,7 +160,7 @@ def test_the_legs_of_a_reversed_transaction_are_read_ahead(run_cluster):
 
 
 def test_other_writes_pass_a_write_whose_rows_are_being_read_and_a_stop_refuses_that_write(run_cluster, monkeypatch):
-    monkeypatch.setattr("raftpay.server.read_ahead._TURN_WAIT_SHARE", 0.0)
+    monkeypatch.setattr("raftpay.server.writes.read_ahead._TURN_WAIT_SHARE", 0.0)
 
     async def scenario():
         async with run_cluster(SMALL_COMMANDS, start=False) as cluster:

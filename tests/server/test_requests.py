@@ -15,7 +15,7 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.server.requests import (
+from raftpay.server.writes.requests import (
     CheckedRequest,
     build_command,
     check_create_accounts,

@@ -9,8 +9,8 @@ import pytest
 from raftpay import Account, AsyncClient, Rejected, Transfer
 from raftpay.health.doctor import Doctor
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, PeerSample, Sample
-from raftpay.server import host_stats
-from raftpay.server.sampler import FILE_NAME, SLOT_BYTES, SampleFile
+from raftpay.server.watch import host_stats
+from raftpay.server.watch.sampler import FILE_NAME, SLOT_BYTES, SampleFile
 from tests.server.cluster import STEADY, run_scenario, until
 
 

@@ -31,12 +31,12 @@ from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, RUNS_AC
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.protocol import Operations
-from raftpay.server import account_scope
-from raftpay.server.account_scope import RESERVED_WORDS, scope_violation
-from raftpay.server.requests import BATCH_CHECKS
-from raftpay.server.scope_check import screened, write_violation
 from raftpay.server.service import HANDLERS
-from raftpay.server.write_replies import visible_part
+from raftpay.server.writes import account_scope
+from raftpay.server.writes.account_scope import RESERVED_WORDS, scope_violation
+from raftpay.server.writes.requests import BATCH_CHECKS
+from raftpay.server.writes.scope_check import screened, write_violation
+from raftpay.server.writes.write_replies import visible_part
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compiled ledger, and so a C compiler")

@@ -10,7 +10,7 @@ from raftpay.errors import Rejected
 from raftpay.health import status_checks
 from raftpay.ledger import Access, AuditEvent, Command, Ledger, Transfer
 from raftpay.protocol import Role
-from raftpay.server.tokens import USES_NAME, expiring_tokens
+from raftpay.server.rpc.tokens import USES_NAME, expiring_tokens
 from tests.server.cluster import Cluster, run_scenario, until
 from tests.server.test_admin_operations import level, running
 from tests.server.test_tls import make_config

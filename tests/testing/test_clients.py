@@ -35,7 +35,7 @@ from raftpay import (
     to_json,
 )
 from raftpay.protocol import OPERATIONS, Role
-from raftpay.server.ledger_queries import QUERIES
+from raftpay.server.queries.ledger_queries import QUERIES
 from raftpay.testing import AsyncInMemoryClient, InMemoryClient, InMemoryLedger
 
 NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)

@@ -3,7 +3,7 @@ whose token is restricted to the accounts with a given id prefix.
 
 Since command version 4 the ledger makes these checks itself, so that no other write can come between a check and its
 write. Checks that need no stored transfer, such as whose account is debited, are made by the leader before it logs a
-request (server/account_scope.py).
+request (server/writes/account_scope.py).
 
 1. Only the caller who placed a MAKER_ONLY hold may end it. Once that caller's access is revoked, others may void it.
 2. A limited caller may end a hold on its own account only if a caller with the same prefix placed the hold.
@@ -11,7 +11,7 @@ request (server/account_scope.py).
    lacks the right to capture.
 4. A limited caller may reverse a payment that it received.
 5. A hold from before version 4 has no recorded caller. So its payee cannot end it by rule 3, and the leader checks rule
-   2 for it (server/ownership_marks.py).
+   2 for it (server/writes/ownership_marks.py).
 6. Whoever may post a hold may also lower or shorten it. To raise or extend it, a limited caller must also own the debit
    account.
 """

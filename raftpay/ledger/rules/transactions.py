@@ -7,7 +7,7 @@ transaction's id follows them (system_rows.py). native/rules/batches.pxi repeats
 1. After a refusal, the transaction's id can never be used again, unless that id was invalid or already taken. The ids
    of the legs stay free.
 2. A leg must always be new. If its id exists, the transaction is refused, even if the two transfers are identical.
-3. A retry is compared with the stored rows. Its receipt is rebuilt from them later (server/write_replies.py).
+3. A retry is compared with the stored rows. Its receipt is rebuilt from them later (server/writes/write_replies.py).
 4. A leg that adjusts or partly captures a hold is followed by a row that reserves the rest (system_rows.py). That row
    is not a leg, and is not in the receipt.
 """

@@ -35,13 +35,13 @@ from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, Cr
 from raftpay.protocol import Operation, Operations, Read
 from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import Epoch, advance
-from raftpay.server.calls import UNKNOWN as UNKNOWN_CODE
-from raftpay.server.calls import Call
-from raftpay.server.ledger_queries import QueryContext
-from raftpay.server.query_replies import strip_lineage, with_lineage
-from raftpay.server.requests import CheckedRequest
-from raftpay.server.rpc_calls import BeginRequest, RpcCall
+from raftpay.server.queries.ledger_queries import QueryContext
+from raftpay.server.queries.query_replies import strip_lineage, with_lineage
+from raftpay.server.rpc.calls import UNKNOWN as UNKNOWN_CODE
+from raftpay.server.rpc.calls import Call
+from raftpay.server.rpc.rpc_calls import BeginRequest, RpcCall
 from raftpay.server.service import HANDLERS
+from raftpay.server.writes.requests import CheckedRequest
 from raftpay.wire.rpc import RpcResponse
 from raftpay_lab.sim.checks.invariants import CommittedEntry
 from raftpay_lab.sim.trace import SimTrace

@@ -38,7 +38,7 @@ from raftpay.ledger.days import Calendar, date_of
 from raftpay.ledger.records import AccountQuery
 from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
 from raftpay.protocol import ExpiringAccess, Operations, Role
-from raftpay.server.query_replies import RESTART_ADVICE
+from raftpay.server.queries.query_replies import RESTART_ADVICE
 from raftpay_lab.sim.checks.client_history import ClientHistory, legs_of
 from raftpay_lab.sim.scenarios.clients import ClientAction, ClientOperation
 from raftpay_lab.sim.settings import EPOCH_NS

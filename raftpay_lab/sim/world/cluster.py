@@ -13,7 +13,7 @@ from raftpay.errors import DiskFullError, MembershipError
 from raftpay.failover.host_restore import with_one_voter
 from raftpay.failover.restore import fill_disks
 from raftpay.raft.configurations import Member, Members
-from raftpay.server.admin_operations import unlogged_steps
+from raftpay.server.operations.admin_operations import unlogged_steps
 from raftpay_lab.sim.checks.client_history import ClientHistory
 from raftpay_lab.sim.checks.invariants import RaftInvariants
 from raftpay_lab.sim.checks.linearizability import RequestHistory

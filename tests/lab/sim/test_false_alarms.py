@@ -18,7 +18,7 @@ from raftpay.raft.configurations import encode_members
 from raftpay.raft.log import MEMBERS
 from raftpay.raft.messages import HealthStats, Heartbeat, Ping, PreVoteReply
 from raftpay.replica.epochs import Epoch
-from raftpay.server.change_feed import changes_after
+from raftpay.server.queries.change_feed import changes_after
 from raftpay_lab.sim.checks.linearizability import RecordedQuery, _meaning
 from raftpay_lab.sim.checks.message_checks import STEP_DOWN_SLACK_S, TimingChecker
 from raftpay_lab.sim.faults.slow_nodes import APART_S, StepAsideChecker, work

@@ -18,9 +18,9 @@ from raftpay.raft.messages import FileFetch, PreVoteReply
 from raftpay.raft.pysyncobj_state import LEADER, RaftState
 from raftpay.raft.read_index import PendingReads
 from raftpay.raft.replication import FollowerLog, Replication
-from raftpay.server.calls import Call
-from raftpay.server.reads import LinearizableReads
-from raftpay.server.requests import build_command, check_create_accounts
+from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.rpc.calls import Call
+from raftpay.server.writes.requests import build_command, check_create_accounts
 from raftpay.storage.journal import Journal
 from raftpay.wire.rpc import encode_response
 from raftpay_lab.sim.checks.invariants import CommittedEntry, DurabilityClaims

@@ -5,7 +5,7 @@ from msgspec import Raw, msgpack
 
 from raftpay import Transfer
 from raftpay.config import MIB
-from raftpay.server.rpc_calls import RpcCall, begin_request
+from raftpay.server.rpc.rpc_calls import RpcCall, begin_request
 from raftpay.wire.rpc import RpcRequest
 from raftpay_lab.sim.faults.slow_nodes import work
 from raftpay_lab.sim.world.node import leader_of

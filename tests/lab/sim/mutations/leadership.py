@@ -15,8 +15,8 @@ from raftpay.raft.log import RaftLog
 from raftpay.raft.pysyncobj_state import LEADER, RaftState
 from raftpay.raft.read_index import PendingReads
 from raftpay.raft.replication import Replication
-from raftpay.server.calls import Call
-from raftpay.server.reads import LinearizableReads
+from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.rpc.calls import Call
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Given, Instead, Returns, Skipped
 

@@ -1,0 +1,1 @@
+"""What operators and relays ask of a node: members, access, recoveries, positions and its status."""

@@ -1,0 +1,331 @@
+"""Handlers for the operations of controllers and admins: account limits, access, cluster members and maintenance.
+
+Each action of an authenticated caller is written to the ledger as an audit event with the caller's name
+(ledger/rules/admin_actions.py). On a cluster without TLS callers have no names, and only changes to accounts are
+recorded (ledger/system_rows.py).
+
+When a spare replaces a voter automatically (raft/spares.py), the reason is stored in the log entry that changes the
+members. So whichever node next leads an open ledger can write the audit events, even after a crash, an outage of the
+backup target, or the promotion of a standby.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.config import ClusterConfig, address_complaint, name_complaint
+from raftpay.errors import (
+    DiskFullError,
+    EngineStoppedError,
+    MembershipError,
+    NotLeaderError,
+    ProtocolError,
+    RaftError,
+)
+from raftpay.ledger import Access, AuditEvent, Operate, OperatorAction
+from raftpay.ledger.fields import is_id
+from raftpay.protocol import (
+    AccessName,
+    BootstrapRequest,
+    ExpiringAccess,
+    Founded,
+    MemberName,
+    MembersChanged,
+    OperateRequest,
+    Pause,
+    PlacedMember,
+    Role,
+)
+from raftpay.protocol.status import AutomaticStep
+from raftpay.raft.configurations import new_member
+from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event
+from raftpay.replica.replica import ReplicatedLedger
+from raftpay.server.operations.epoch_changer import EpochChanger
+from raftpay.server.rpc.callers import LOCAL, operations_of, with_current_rights
+from raftpay.server.rpc.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.ledger_actions import ActionRequest, check_action, operate_of
+from raftpay.server.writes.ownership_marks import token_mark
+from raftpay.server.writes.requests import check_single_request
+from raftpay.times import utc_text
+
+# Audit events need at least this command version.
+_AUDIT_VERSION: Final = 3
+
+
+class AdminOperations:
+    """Handles requests of controllers and admins. Each public method implements the operation of the same name."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replica: ReplicatedLedger,
+        group_commit: GroupCommit,
+        epoch_changer: EpochChanger,
+        refusals: RefusalSender,
+    ) -> None:
+        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
+        self._machine = replica.machine
+        self._group_commit, self._epoch_changer, self._refusals = group_commit, epoch_changer, refusals
+        # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
+        self._changes: set[asyncio.Task[None]] = set()
+
+    def _is_audited(self, call: Call) -> bool:
+        """Return whether to record this call as an audit event, which needs a named caller and an open ledger.
+
+        Every member must also support audit events. Other calls run unrecorded, so a closed cluster can change members.
+        """
+        return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
+
+    def _submit(self, call: Call, description: str, change: Operate | Access | None) -> None:
+        act = AuditEvent(call.caller.name, description, change)
+        # Changes of access and members are urgent, so that an admin can make them even when the disks are full.
+        request = replace(
+            check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
+        )
+        self._group_commit.submit(call, request, is_single=True)
+
+    # ---- accounts ---------------------------------------------------------------------------------------------------
+
+    def operate(self, call: Call, params: OperateRequest) -> None:
+        change = operate_of(params)
+        if self._is_audited(call):
+            limit = (
+                ""
+                if change.action in (OperatorAction.FREEZE, OperatorAction.UNFREEZE)
+                else f" {change.overdraft_limit}"
+            )
+            self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
+        else:
+            self.act(call, params)
+
+    def act(self, call: Call, request: ActionRequest) -> None:
+        """Handle set_unit, close_period, set_day_offset, and those `operate` requests that need no audit event."""
+        self._group_commit.submit(call, check_action(request, call.caller.recorded_name), is_single=True)
+
+    # ---- access -----------------------------------------------------------------------------------------------------
+
+    def add_access(self, call: Call, request: ExpiringAccess) -> None:
+        role, accounts = request.role.value, request.accounts
+        if request.name == call.caller.name:
+            # Refuse a token named like its granter, as its role would also restrict the granter's certificate.
+            call.refuse(
+                FORBIDDEN, f"{request.name} is your own name: it would be limited to this role permanently. Use another"
+            )
+            return
+        if not operations_of(request.role) <= with_current_rights(call.caller, self._ledger.access).operations:
+            call.refuse(FORBIDDEN, f"{call.caller.name} may not give the role {role}, which allows more than its own")
+            return
+        if accounts and request.role in (Role.MONITOR, Role.ADMIN):
+            raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
+        if accounts and not is_id(accounts):
+            raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
+        if set(request.without) - {"backdate"} and not (accounts and request.role is Role.PAYER):
+            raise ProtocolError(
+                "without: capture and metadata can be withheld only from a payer that is limited to some accounts"
+            )
+        if request.without and request.role is not Role.PAYER:
+            raise ProtocolError(f"without: found the role {role}, but only a payer has the right to back-date")
+        if "relay" in request.extra and request.role is not Role.READER:
+            raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
+        if "force" in request.extra and (accounts or request.role is not Role.PAYER):
+            raise ProtocolError(
+                "extra: only a payer for all accounts can get the right to force, which can create money"
+            )
+        entry = Access(request.name, role, request.token, accounts).without(*request.without).with_extra(*request.extra)
+        description = " without ".join((f"add_access {request.name} {role} {accounts}".rstrip(), *entry.withheld))
+        description = " with ".join((description, *entry.extra))
+        if request.expires_at:
+            entry = entry.until(request.expires_at)
+            description += f" until {utc_text(request.expires_at, 'T')}Z"
+        self._check_expiry(call, entry)
+        self._change_access(call, description, entry)
+
+    def _check_expiry(self, call: Call, entry: Access) -> None:
+        """Raise ProtocolError if the access being granted has already expired, or would outlast the granter's own."""
+        if self._ledger.access.get(entry.name) == entry:
+            return  # This is a retry of a grant that was already made.
+        if 0 < entry.expires_at <= (now_ns := self._group_commit.proposer.now_ns()):
+            raise ProtocolError(
+                f"expires: found {utc_text(entry.expires_at)}, expected a time after the ledger's, which is "
+                f"{utc_text(now_ns)} UTC"
+            )
+        own = self._ledger.access.get(call.caller.name)
+        if own is not None and own.expires_at and not 0 < entry.expires_at <= own.expires_at:
+            raise ProtocolError(
+                f"expires: the access of {own.name} ends at {utc_text(own.expires_at)} UTC, and it cannot grant any "
+                "that lasts longer. Give an earlier expiry, or do this as another admin"
+            )
+
+    def remove_access(self, call: Call, request: AccessName) -> None:
+        if request.name == call.caller.name:
+            # Admins cannot revoke their own access, which guarantees that at least one admin remains.
+            call.refuse(FORBIDDEN, f"{request.name} would lock itself out permanently: do this as another admin")
+            return
+        if not self._awaits_opening():
+            self._group_commit.check_writable()
+        elif not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        self._change_access(call, f"remove_access {request.name}", Access(request.name, ""))
+
+    def _change_access(self, call: Call, description: str, entry: Access) -> None:
+        if complaint := name_complaint(entry.name):
+            raise ProtocolError(f"name: {complaint}")
+        if call.caller is LOCAL:
+            raise ProtocolError("this cluster has no TLS: every program on its machine may do everything")
+        if self._awaits_opening():
+            act = AuditEvent(call.caller.name, description, entry)
+            self._epoch_changer.change(call, check_single_request(act), self._machine.epoch)
+        elif not self._is_audited(call):
+            call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
+        elif entry.accounts:
+            marked_call = _AuditedCall(call, partial(self._submit, call, description, entry))
+            self._group_commit.submit(marked_call, token_mark(entry.token))
+        else:
+            self._submit(call, description, entry)
+
+    def _awaits_opening(self) -> bool:
+        """Return whether the ledger was restored from a backup and has not been opened yet.
+
+        A restore can bring back access that was revoked, so admins must be able to revoke it before opening.
+        """
+        epoch = self._machine.epoch
+        return not epoch.is_open and not epoch.successor and self._config.standby is None
+
+    # ---- members ----------------------------------------------------------------------------------------------------
+
+    def found(self, call: Call, request: BootstrapRequest) -> None:
+        """Bootstrap the cluster with a new, empty ledger."""
+        if self._config.standby is not None and not self._raft.members:
+            raise ProtocolError(
+                "a standby starts from a backup, not empty: fill its data directories with `raftpay restore`"
+            )
+        try:
+            is_new = self._raft.bootstrap(request.founders)
+        except (MembershipError, DiskFullError) as error:
+            self._refusals.refuse(call, error)
+        else:
+            call.answer(Founded(is_new, sorted(self._raft.members)))
+
+    def add_member(self, call: Call, request: PlacedMember) -> None:
+        has_tls = self._config.tls is not None
+        complaints = {
+            "name": name_complaint(request.name),
+            "peer": address_complaint(request.peer, has_tls=has_tls),
+            "client": address_complaint(request.client, has_tls=has_tls),
+            "zone": request.zone and name_complaint(request.zone),
+            "replaces": request.replaces and name_complaint(request.replaces),
+        }
+        for field, complaint in complaints.items():
+            if complaint:
+                raise ProtocolError(f"{field}: {complaint}")
+        in_file = self._config.nodes.get(request.name)
+        if request.replaces and in_file is not None and in_file.peer != request.peer:
+            raise ProtocolError(f"name: the leader's cluster file has {request.name} at {in_file.peer}. Use a new name")
+        new = new_member(
+            request.peer, request.client, is_spare=request.is_spare, zone=request.zone, replaces=request.replaces
+        )
+        role = f" in place of {request.replaces}" if request.replaces else " as a spare" if request.is_spare else ""
+        description = f"add_member {request.name} {request.peer} {request.client}{role}"
+        self._change(call, description, lambda: self._raft.add_member(request.name, new))
+
+    def remove_member(self, call: Call, request: MemberName) -> None:
+        if complaint := name_complaint(request.name):
+            raise ProtocolError(f"name: {complaint}")
+        self._change(call, f"remove_member {request.name}", lambda: self._raft.remove_member(request.name))
+
+    def hand_over(self, call: Call, request: MemberName) -> None:
+        if complaint := name_complaint(request.name):
+            raise ProtocolError(f"name: {complaint}")
+        try:
+            self._raft.check_successor(request.name)
+        except MembershipError as error:
+            self._refusals.refuse(call, error)
+            return
+        if request.name == self._raft.options.name:
+            call.answer(self._raft.term)
+        else:
+            self._change(call, f"hand_over {request.name}", lambda: self._raft.hand_over_to(request.name))
+
+    def finish_upgrade(self, call: Call) -> None:
+        async def finish() -> int:
+            await self._raft.finish_upgrade()
+            return self._raft.command_version
+
+        self._change(call, "finish_upgrade", finish)
+
+    def _change(self, call: Call, description: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
+        """Write the audit event for a change of members or leader, then start `change`, which may return the reply."""
+
+        def begin() -> None:
+            task = asyncio.get_running_loop().create_task(self._run(call, change()))
+            self._changes.add(task)
+            task.add_done_callback(self._changes.discard)
+
+        # A leader asked to remove itself writes no audit event: it hands over, and the next leader does the rest.
+        if self._is_audited(call) and description != f"remove_member {self._raft.options.name}":
+            self._submit(_AuditedCall(call, begin), description, None)
+        else:
+            begin()
+
+    async def _run(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
+        try:
+            async with asyncio.timeout(self._config.limits.request_timeout_s):
+                reply = await change
+        except EngineStoppedError as error:
+            call.refuse(UNKNOWN, str(error))
+        except (RaftError, DiskFullError) as error:
+            self._refusals.refuse(call, error)
+        except TimeoutError:
+            call.refuse(UNKNOWN, "no majority accepted the change in time")
+        else:
+            call.answer(MembersChanged(self._raft.members_index) if reply is None else reply)
+
+
+class _AuditedCall(CallProxy):
+    """Wraps a call while its audit event is written, and then calls `begin` to carry out the action."""
+
+    def __init__(self, call: Call, begin: Callable[[], None]) -> None:
+        super().__init__(call)
+        self._begin = begin
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        self.is_open = False
+        self._begin()
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        # Report UNKNOWN as UNAVAILABLE. Only the audit event is in doubt: the action has not started, so retry is safe.
+        super().refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)
+
+
+def unlogged_steps(replica: ReplicatedLedger) -> list[AutomaticStep]:
+    """Return the automatic replacements of voters that have no audit event in the ledger yet, oldest first."""
+    steps = []
+    for members in replica.raft.configurations[:1]:
+        for name, member in members.items():
+            if (made := member.replaced) is not None:
+                steps.append(AutomaticStep(made.time_ns, f"promote_spare {made.by}", made.evidence))
+                if not member.is_voter:
+                    steps.append(AutomaticStep(made.time_ns + 1, f"demote {name}", f"{made.by} votes in its place"))
+    return sorted(step for step in steps if not is_logged(replica.ledger, step))
+
+
+class AutomationOperations:
+    """Implements maintenance pauses, and writes the audit events for automatic replacements of voters."""
+
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
+        self._replica, self._group_commit = replica, group_commit
+        replica.raft.health.on_second.append(self._log_next)
+
+    def pause(self, call: Call, request: Pause) -> None:
+        if not request.reason.isprintable():
+            raise ProtocolError(f"reason: found {request.reason!r}, expected one line of printable text")
+        act = pause_event(self._replica, request.seconds, by=call.caller.recorded_name, reason=request.reason)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_single=True)
+
+    def _log_next(self) -> None:
+        if self._replica.raft.is_ready and (steps := unlogged_steps(self._replica)):
+            self._group_commit.record(audit_event_of(self._replica.ledger, steps[0]))

@@ -1,0 +1,334 @@
+"""Handlers for disaster recovery: opening a restored ledger, failing over to a standby, and catching up after a loss.
+
+An epoch is the life of a ledger between two recoveries. A recovery that may have lost payments also starts a new
+lineage, which is a new version of the ledger's history. The operator then replays the lost payments, and "admits"
+writes from gateways again.
+
+An admission is valid for one lineage, so the next loss ends it, while a lossless switchover keeps it. Gateways read it
+from the status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from raftpay.config import ClusterConfig
+from raftpay.errors import (
+    ClockError,
+    NotCommitted,
+    NotLeaderError,
+    OutcomeUnknown,
+    ProtocolError,
+    Rejected,
+    TooLargeError,
+)
+from raftpay.ledger import BATCH_EVENTS_MAX, AuditEvent, CreateTransactions, Ledger, SetSetting
+from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.system_rows import successors_max
+from raftpay.ledger.types import LOSSES_VERSION, SETTINGS_VERSION, ReplaySteps
+from raftpay.protocol import (
+    ArmStandby,
+    ClosedLoss,
+    EpochInfo,
+    Opening,
+    OpenLedgerRequest,
+    Rejoin,
+    ReplayRequest,
+    Request,
+    SkippedIds,
+    TakeOver,
+    WaivedLoss,
+)
+from raftpay.protocol.recovery import LossInfo, LossState
+from raftpay.protocol.status import AutomaticStep
+from raftpay.replica.automatic_steps import BY, audit_event_of, time_of
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.losses import closing_event, losses_of, skipping_event
+from raftpay.replica.replica import ReplicatedLedger
+from raftpay.server.operations.epoch_changer import EpochChanger
+from raftpay.server.protection import Protection, TakeoverPort
+from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.rpc.callers import LOCAL, with_current_rights
+from raftpay.server.rpc.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.requests import check_rows, check_single_request, heavy_kib
+
+_ADMITTED: Final = "recovery/admitted"
+
+
+def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | None:
+    """Return whether gateways may write: either no data was ever lost, or an operator has allowed it since the loss.
+
+    Return None if a member, or the node that did the recovery, runs a release without this feature.
+    """
+    if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
+        return True
+    # Find the recovery that lost data. If its record lacks `fork`, it was made by a release without `admit_writes`.
+    loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
+    return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
+
+
+def admission_event(by: str, lineage: int) -> AuditEvent:
+    return AuditEvent(by, f"admit lineage {lineage}", SetSetting(_ADMITTED, b"%d" % lineage))
+
+
+class LossOperations:
+    """Implements the operations that an operator calls after a recovery that may have lost payments."""
+
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit) -> None:
+        self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
+
+    def admit_writes(self, call: Call, _: Request) -> None:
+        act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_single=True)
+
+    def close_loss(self, call: Call, request: ClosedLoss) -> None:
+        self._close(call, request.bootstrap_id, "reconciled", "")
+
+    def waive_loss(self, call: Call, request: WaivedLoss) -> None:
+        if not (request.reason.isprintable() and request.reason.strip()):
+            raise ProtocolError(f"reason: found {request.reason!r}, expected one line that says why")
+        self._close(call, request.bootstrap_id, "waived", request.reason)
+
+    def _close(self, call: Call, bootstrap_id: int, state: LossState, reason: str) -> None:
+        # An admin may have waived the loss and then found an old disk, so "waived" can become "reconciled". Never back.
+        if self._loss(bootstrap_id).state in (state, "reconciled"):
+            call.answer((self._ledger.time, 0))
+        else:
+            self._submit(call, closing_event(call.caller.recorded_name, bootstrap_id, state, reason))
+
+    def skip_lost(self, call: Call, request: SkippedIds) -> None:
+        if wrong := [id_ for id_ in request.ids if id_ == "*" or not (id_.isascii() and id_.isprintable())]:
+            raise ProtocolError(f"ids: found {wrong[0]!r}, expected an id, or the start of ids followed by *")
+        loss = self._loss(request.bootstrap_id)
+        self._submit(call, skipping_event(call.caller.recorded_name, loss.bootstrap_id, request.ids))
+
+    def _loss(self, bootstrap_id: int) -> LossInfo:
+        for loss in losses_of(self._machine.epoch, self._ledger.settings):
+            if loss.bootstrap_id == bootstrap_id:
+                return loss
+        raise ProtocolError(f"bootstrap_id: found {bootstrap_id:x}, expected that of one of the status's `losses`")
+
+    def _submit(self, call: Call, event: AuditEvent) -> None:
+        request = replace(check_single_request(event, "the record of a loss"), version=LOSSES_VERSION)
+        self._group_commit.submit(call, request, is_single=True)
+
+    def replay(self, call: Call, params: ReplayRequest) -> None:
+        # Require all roles, because a replay pays, freezes and grants for other callers. Only a certificate has all.
+        if with_current_rights(call.caller, self._ledger.access).operations != LOCAL.operations:
+            call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
+            return
+        if not self._machine.epoch.lineage:
+            raise ProtocolError("this ledger was never recovered with a loss, so there is nothing to bring back")
+        request = ReplaySteps(params.steps, params.planned_at, call.caller.recorded_name)
+        if request.weight > BATCH_EVENTS_MAX:
+            raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
+        check_rows(request.weight, more := successors_max(event for step in params.steps for event in step.transfers))
+        checked = check_single_request(request, "`raftpay reconcile --apply`")
+        batches = (step.request for step in params.steps if isinstance(step.request, CreateTransactions))
+        copied = sum(len(encode_metadata(event.metadata)) * event.weight for batch in batches for event in batch.events)
+        heavy = heavy_kib(checked.size_bytes + copied, request.weight)
+        self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=more))
+
+
+_DUE_MAX: Final = 1000
+_ENDED: Final = "another cluster has taken over this ledger: opened here too, there would be two ledgers"
+
+T = TypeVar("T")
+
+
+def describe_epoch(epoch: Epoch, *, is_admitted: bool | None = None) -> EpochInfo:
+    return EpochInfo(
+        epoch.number,
+        epoch.is_open,
+        epoch.time,
+        epoch.lineage,
+        epoch.successor != 0,
+        epoch.origin_id,
+        epoch.is_copy,
+        is_admitted,
+    )
+
+
+class EpochOperations:
+    """Opens a restored ledger, and lets a standby take over from its primary or a former primary rejoin."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replica: ReplicatedLedger,
+        epoch_changer: EpochChanger,
+        reads: LinearizableReads,
+        refusals: RefusalSender,
+        *,
+        protection: Protection,
+    ) -> None:
+        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
+        self._replica, self._machine = replica, replica.machine
+        self._epoch_changer, self._reads, self._refusals = epoch_changer, reads, refusals
+        self._inheriting, self._following = protection.inheriting, protection.following
+        self._promoting = protection.promoting
+        self._rejoining, self._was_standby = protection.rejoining, protection.was_standby
+        # This keeps running tasks alive: asyncio holds only weak references to tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def opening(self, call: Call, _: Request) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        # Use a linearizable read, because a deposed leader may not know that the ledger has been opened.
+        self._reads.submit(call, self._describe(call))
+
+    def _describe(self, call: Call) -> Iterator[None]:
+        yield from ()
+        epoch = self._machine.epoch
+        try:
+            self._check_may_open()
+            count, due = 0, list[str]()
+            if not epoch.is_open:
+                count, due = self._ledger.first_due(self._raft.time_ns(), _DUE_MAX)
+        except (ClockError, NotLeaderError, ProtocolError) as error:
+            self._refusals.refuse(call, error)
+        else:
+            shown = epoch if epoch.is_open else replace(epoch, time=self._restore_time())
+            info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
+            opening = Opening(info, count, due)
+            if (inheriting := self._pending_takeover()) is None:
+                call.answer(opening)
+            else:
+                self._start_task(
+                    call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
+                )
+
+    def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
+        self._check_may_open()
+        if self._refuse_without_majority(call):
+            return
+        if (inheriting := self._pending_takeover()) is None:
+            self._open(call, False)
+        else:
+            self._start_task(call, inheriting.claim_ledger(request.replaces), partial(self._open, call))
+
+    def _pending_takeover(self) -> TakeoverPort | None:
+        """Return the object that takes the ledger over from the previous cluster, or None if no takeover is needed."""
+        return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
+
+    def _check_may_open(self) -> None:
+        """Raise NotLeaderError on a follower, or ProtocolError if another cluster may be running this ledger."""
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        epoch = self._machine.epoch
+        if epoch.successor:
+            raise ProtocolError(_ENDED)
+        if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
+            raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
+
+    def _refuse_without_majority(self, call: Call) -> bool:
+        """Refuse the call and return True if the ledger is closed, and too few of the cluster's nodes have a vote yet.
+
+        A cluster whose hosts have restored for themselves begins with one voter (failover/host_restore.py). Opened
+        then, it would acknowledge payments that are on one disk.
+        """
+        members = {name: member for name, member in self._raft.members.items() if not member.is_spare}
+        absent = [name for name, member in members.items() if not member.is_voter]
+        if self._machine.epoch.is_open or 2 * len(absent) < len(members):
+            return False
+        call.refuse(UNAVAILABLE, f"too few nodes have joined this cluster: restore and start {', '.join(absent)}")
+        return True
+
+    def _restore_time(self) -> int:
+        """Return the time up to which this closed ledger is complete. Later payments may be missing."""
+        epoch = self._machine.epoch
+        # A restored ledger is complete up to its restore time, and a standby up to the last payment that it applied.
+        return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
+
+    def _open(self, call: Call, is_complete: bool) -> None:
+        epoch = self._machine.epoch
+        if epoch.is_open:
+            call.answer((self._ledger.time, 0))
+            return
+        if epoch.successor:
+            call.refuse(INVALID, _ENDED)
+            return
+        # Write an audit event even without TLS, because opening decides which copy of the ledger is the real one.
+        act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
+        self._epoch_changer.change(call, check_single_request(act), self._opened_epoch(is_complete=is_complete))
+
+    def open_automatically(self, evidence: str, admits: bool, is_complete: bool) -> None:
+        """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason."""
+        epoch, after = self._machine.epoch, self._opened_epoch(is_complete=is_complete)
+        if epoch.is_open or epoch.successor:
+            return
+        acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
+        # If this failover may have lost data and the standby was armed to admit writes, let gateways write at once. An
+        # earlier loss that still awaits an operator's approval prevents this.
+        if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
+            acts.append(admission_event(BY, after.lineage))
+        self._epoch_changer.change_automatically(acts, after)
+
+    def _opened_epoch(self, *, is_complete: bool) -> Epoch:
+        """Return the epoch that opens this ledger. It keeps the old lineage only if nothing was lost.
+
+        That is so if the old cluster's last entry names this successor, or if `is_complete`: its backup was synchronous
+        in this very target, and a standby (`take_over`) or restore (`claim_ledger`) read all of it after its claim.
+        """
+        epoch, own = self._machine.epoch, self._raft.bootstrap_id
+        lineage = (
+            epoch.origin.lineage if epoch.origin is not None and (is_complete or epoch.origin.successor == own) else own
+        )
+        # A node of an earlier release would drop the field, so it is set only when no member is that old.
+        may_note = self._raft.command_version >= LOSSES_VERSION
+        bypassed_id = self._inheriting.bypassed_id if self._inheriting is not None and may_note else 0
+        return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time(), bypassed_id=bypassed_id)
+
+    def take_over(self, call: Call, request: TakeOver) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        if self._machine.epoch.is_copy:
+            call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
+        elif self._machine.epoch.is_open:
+            call.answer((self._ledger.time, 0))
+        elif self._was_standby and request.accepts_loss:
+            self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
+        elif self._following is None:
+            call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
+        elif not self._refuse_without_majority(call):
+            self._start_task(
+                call, self._following.take_over(accepts_loss=request.accepts_loss), partial(self._open, call)
+            )
+
+    def arm_standby(self, call: Call, request: ArmStandby) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        if self._promoting is None or self._following is None or self._following.info is None:
+            raise ProtocolError("this cluster is no standby, or has taken over already")
+        if request.silence_s and self._refuse_without_majority(call):
+            return
+        self._start_task(
+            call, self._promoting.arm(request, call.caller.name), lambda _: call.answer(bool(request.silence_s))
+        )
+
+    def rejoin(self, call: Call, request: Rejoin) -> None:
+        if self._rejoining is None:
+            raise ProtocolError("its cluster file has neither [backup] nor [standby], so there is nothing to follow")
+        self._start_task(call, self._rejoining.rejoin(request), call.answer)
+
+    def _start_task(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
+        """Await `work`, which talks to the backup target, in a task. Pass its result to `then`, or refuse the call."""
+        task = asyncio.get_running_loop().create_task(self._finish(call, work, then))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _finish(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
+        try:
+            result = await work
+        except NotCommitted as error:
+            call.refuse(UNAVAILABLE, str(error))
+        except Rejected as error:
+            call.refuse(INVALID, str(error))
+        except OutcomeUnknown as error:
+            call.refuse(UNKNOWN, str(error))
+        else:
+            then(result)

@@ -1,0 +1,275 @@
+"""Stores the state of each relay endpoint in the ledger's settings: its position, its relay and operators' orders.
+
+A relay delivers the ledger's events to endpoints such as webhooks, and reports its progress to the cluster.
+
+1. A caller needs the right "relay" to store a position. The key contains the caller's name, so no caller can move
+   another's position.
+2. A report also renews the relay's lease on the endpoint. Another relay can take over once the lease has ended, and
+   only if it has seen the last position.
+3. Reports create no ledger event. An admin's order is recorded as an audit event.
+4. If a position cannot be stored, the leader keeps it in memory. A relay that has lost its own files can resume there.
+"""
+
+import time
+from collections.abc import Callable
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from raftpay.errors import ClockError, ProtocolError
+from raftpay.ledger.change_feed import order_of, try_position
+from raftpay.ledger.results import SettingResult
+from raftpay.ledger.types import SETTINGS_VERSION, AuditEvent, SetSetting
+from raftpay.protocol import SteerRelayRequest
+from raftpay.protocol.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
+from raftpay.replica.backup_mode import MODE_KEY
+from raftpay.replica.replica import ReplicatedLedger
+from raftpay.server.protection import FencePort
+from raftpay.server.rpc.callers import may_relay
+from raftpay.server.rpc.calls import UNAVAILABLE, Call, CallProxy
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.requests import check_single_request
+from raftpay.times import timestamp_of
+
+ENDPOINTS_OF_OWNER_MAX: Final = 256
+SKIPS_MAX: Final = 32
+_KIND: Final = "relay/"
+_FEATURE: Final = "relay positions in the cluster"
+
+
+@lru_cache(maxsize=4096)
+def _decoded(value: bytes) -> RelayRecord:
+    return msgpack.decode(value, type=RelayRecord)
+
+
+def _key(owner: str, name: str, target: str) -> str:
+    return f"{_KIND}{owner}/{name}/{target}"
+
+
+def _id(key: str) -> str:
+    return f"{key.split('/')[-2]}@{blake2b(key.encode(), digest_size=4).hexdigest()}"
+
+
+class RelayTable:
+    """Reads the stored state of relay endpoints. It works on any node."""
+
+    def __init__(self, replica: ReplicatedLedger) -> None:
+        self._raft, self._ledger = replica.raft, replica.ledger
+        self._machine = replica.machine
+
+    def now(self) -> int:
+        try:
+            return self._raft.time_ns()
+        except ClockError:
+            return time.time_ns()
+
+    def get(self, key: str) -> RelayRecord | None:
+        if not (value := self._ledger.settings.get(key)):
+            return None
+        record = _decoded(value)
+        # A relay's lease ends after LEASE_S, or after a failover from a cluster with a synchronous backup. `abs` also
+        # ends it if the clocks were set back, so that a lease cannot outlast its relay.
+        is_over = abs(self.now() - record.time) > LEASE_S * 1e9 or self._is_from_lost_cluster(record)
+        return replace(record, is_held=False) if is_over else record
+
+    def _is_from_lost_cluster(self, record: RelayRecord) -> bool:
+        """Return whether this relay lease is from a synchronously backed-up cluster that a failover has replaced.
+
+        A relay stops with its cluster's lease, which the successor has waited for, so another relay may start at once.
+        """
+        epoch = self._machine.epoch
+        if record.time > epoch.time or not epoch.is_open or epoch.origin is None or epoch.origin.successor:
+            return False
+        return MODE_KEY in self._ledger.settings
+
+    def records(self) -> dict[str, RelayRecord]:
+        keys = sorted(key for key in self._ledger.settings if key.startswith(_KIND))
+        return {key: record for key in keys if (record := self.get(key))}
+
+    def endpoints(self) -> list[EndpointInfo]:
+        """Return the state of all endpoints, except a revoked token's endpoint that another token now serves."""
+        records, access = self.records(), self._ledger.access
+        revoked = {one.owner for one in records.values() if one.owner in access and not access[one.owner].role}
+        served = {(one.name, one.target) for one in records.values() if one.owner not in revoked}
+        return [
+            self._info(key, one)
+            for key, one in records.items()
+            if one.owner not in revoked or (one.name, one.target) not in served
+        ]
+
+    def _info(self, key: str, record: RelayRecord) -> EndpointInfo:
+        progress, changes, now = record.progress, self._ledger.changes, self.now()
+        lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
+        may_send = record.is_held and record.sending_s * 1e9 > max(0, now - record.time)
+        since = progress.waiting_since or (record.time if lag_events and not may_send else now)
+        running = "failing" if progress.event else "ok" if may_send else "blocked"
+        return EndpointInfo(
+            id=_id(key),
+            name=record.name,
+            owner=record.owner,
+            host=record.holder.partition("/")[0],
+            state="stopped" if progress.is_stopped else running if record.is_held else "absent",
+            cursor=progress.cursor,
+            lag_events=lag_events,
+            lag_s=round(max(0, now - since) / 1e9, 1),
+            silent_s=round(max(0, now - record.time) / 1e9, 1),
+            error=progress.error,
+            error_time=progress.error_time,
+            event=progress.event,
+        )
+
+
+class RelayOperations:
+    """Handles relays' reports and operators' orders by changing the stored endpoint state. It runs on the leader."""
+
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit, fence: FencePort | None) -> None:
+        self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
+        self._table, self._fence = RelayTable(replica), fence
+        # The relay positions that could not be stored in the ledger, by the caller's name and then by setting key.
+        self._unstored: dict[str, dict[str, RelayRecord]] = {}
+
+    def report(self, call: Call, request: RelayReport) -> None:
+        # Unlike a payment, a report is accepted after a data loss, since the relay must announce the loss to receivers.
+        self._group_commit.check_writable()
+        arrived_s = time.monotonic()
+        owner = call.caller.recorded_name
+        key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))
+        found, former = self._table.get(key), self._table.get(former_key)
+
+        def reply(*, is_kept: bool = True) -> RelayReply:
+            record = self._table.get(key)
+            namesake = None if record else self._unstored.get(owner, {}).get(key) or self._find_namesake(call, request)
+            lease = None if self._fence is None else self._fence.lease
+            if lease is not None and lease.left_s > 0:
+                # The relay counts from when it sent the report, and a slow backup may have held that for long.
+                lease = replace(lease, left_s=lease.left_s + time.monotonic() - arrived_s)
+            return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
+
+        may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
+            call.caller, self._ledger.access
+        )
+        if not may_store or (found is None and self._is_full(owner)):
+            own = self._unstored.setdefault(owner, {})
+            if request.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
+                own[key] = RelayRecord(
+                    owner, request.name, request.target, "", 0, False, request.progress, RelayOrders()
+                )
+            call.answer(reply(is_kept=False))
+        elif request.progress is None or (found and not _may_write(request, found)):
+            call.answer(reply())
+        else:
+            self._unstored.get(owner, {}).pop(key, None)
+            now, orders = self._table.now(), found.orders if found else RelayOrders()
+            new = RelayRecord(
+                owner,
+                request.name,
+                request.target,
+                request.holder,
+                now,
+                not request.is_leaving,
+                request.progress,
+                orders,
+                request.sending_s,
+            )
+
+            def finish(result: int) -> None:
+                if result or former is None or former.is_held or former_key == key:
+                    call.answer(reply(is_kept=not result))
+                else:
+                    self._write(call, former_key, None, lambda _: call.answer(reply()))
+
+            self._write(call, key, new, finish)
+
+    def _is_full(self, owner: str) -> bool:
+        return sum(key.startswith(f"{_KIND}{owner}/") for key in self._ledger.settings) >= ENDPOINTS_OF_OWNER_MAX
+
+    def _find_namesake(self, call: Call, request: RelayReport) -> RelayRecord | None:
+        def accounts_of(name: str) -> str:
+            return entry.accounts if (entry := self._ledger.access.get(name)) else ""
+
+        owner = call.caller.recorded_name
+        found = (
+            one
+            for one in self._table.records().values()
+            if one.name == request.name
+            and (one.owner == owner or (one.target == request.target and accounts_of(one.owner) == accounts_of(owner)))
+        )
+        return max(found, key=lambda one: (one.target == request.target, one.time), default=None)
+
+    def steer(self, call: Call, request: SteerRelayRequest) -> None:
+        key, record = self._find_endpoint(request.endpoint)
+        what, now = f"relay_{request.action} {_id(key)}", self._table.now()
+        orders = replace(record.orders, time=max(now, record.orders.time + 1))
+        if request.action == "skip":
+            what, orders = f"{what} {request.event}", replace(orders, skips=self._skips(record, request.event))
+        elif request.action == "replay":
+            if request.time > now:
+                raise ProtocolError(f"time: found {timestamp_of(request.time)}, expected a time in the past")
+            is_due = orders.replay_time > record.progress.replayed
+            since = min(request.time, orders.replay_from) if is_due else request.time
+            what, orders = f"{what} {timestamp_of(request.time)}", RelayOrders(orders.time, (), orders.time, since)
+        elif request.action == "forget" and record.is_held:
+            raise ProtocolError(
+                f"endpoint: a relay serves {record.name}. Remove it from the relay's file, and restart the relay first"
+            )
+        new = None if request.action == "forget" else replace(record, orders=orders)
+        self._write(call, key, new, lambda _: call.answer(_id(key)), what)
+
+    def _find_endpoint(self, name: str) -> tuple[str, RelayRecord]:
+        shown = [one.id for one in self._table.endpoints()]
+        found = [
+            (key, one)
+            for key, one in self._table.records().items()
+            if name == _id(key) or (name in (one.name, one.name.partition(".")[2]) and _id(key) in shown)
+        ]
+        if len(found) != 1:
+            ids = ", ".join(([_id(key) for key, _ in found] or shown)[:20])
+            expected = f"expected one of {ids}" if ids else "but no relay has reported to this cluster"
+            raise ProtocolError(f"endpoint: found {name!r}, {expected}")
+        return found[0]
+
+    def _skips(self, record: RelayRecord, event: str) -> tuple[str, ...]:
+        passed, at = order_of(record.progress.cursor), try_position(event)
+        lineages = self._replica.machine.epoch.lineages(self._replica.raft.bootstrap_id)
+        is_ahead = at and self._ledger.changes.has(at) and lineages.cursor_at(at) == event and sum(at) > passed
+        if not event or not (is_ahead or event == record.progress.event):
+            raise ProtocolError(
+                f"event: found {event!r}, expected the cursor of an event that {record.name} has not confirmed; "
+                "`raftpay relay status` shows the one that fails"
+            )
+        skips = [skip for skip in record.orders.skips if order_of(skip) > passed and skip != event]
+        if len(skips) >= SKIPS_MAX:
+            raise ProtocolError(f"event: {SKIPS_MAX} skips are waiting already; let the relay pass those first")
+        return (*skips, event)
+
+    def _write(
+        self, call: Call, key: str, record: RelayRecord | None, finish: Callable[[int], None], what: str = ""
+    ) -> None:
+        """Store the record, or delete it if it is None, then call `finish` with the result code.
+
+        If `what` is given, the change is also recorded as an audit event with that text.
+        """
+        change = SetSetting(key, msgpack.encode(record) if record else b"", self._ledger.settings.get(key, b""))
+        request = check_single_request(AuditEvent(call.caller.name, what, change) if what else change, _FEATURE)
+        self._group_commit.submit(_SettingCall(call, finish), request, is_single=True)
+
+
+def _may_write(request: RelayReport, found: RelayRecord) -> bool:
+    return found.holder == request.holder or (not found.is_held and found.time == request.known)
+
+
+class _SettingCall(CallProxy):
+    def __init__(self, call: Call, finish: Callable[[int], None]) -> None:
+        super().__init__(call)
+        self._finish = finish
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        assert isinstance(reply, tuple)
+        if reply[1] == SettingResult.CONFLICT:
+            self.refuse(UNAVAILABLE, "another request has just changed this endpoint; try again")
+        else:
+            self.is_open = False
+            self._finish(reply[1])

@@ -1,0 +1,207 @@
+"""Builds the replies in which a node describes itself and its cluster: `greet`, `status` and `members`."""
+
+import os
+import time
+
+from msgspec.structs import asdict, replace
+
+import raftpay
+from raftpay import native
+from raftpay.config import ClusterConfig
+from raftpay.protocol import (
+    ExpiringClient,
+    FollowingInfo,
+    Greeting,
+    MemberInfo,
+    MemberList,
+    NodeStatus,
+    PeerInfo,
+    ShippingInfo,
+    UsageInfo,
+    Welcome,
+)
+from raftpay.protocol.ledger_state import LedgerState
+from raftpay.protocol.recovery import ANNOUNCED_METHODS
+from raftpay.raft.configurations import voters
+from raftpay.raft.node import PeerStatus
+from raftpay.raft.node_health import HealthSurvey
+from raftpay.replica.automatic_steps import pause_of, steps_of
+from raftpay.replica.losses import losses_of
+from raftpay.replica.replica import Replica
+from raftpay.server.lifecycle import Lifecycle
+from raftpay.server.operations.admin_operations import unlogged_steps
+from raftpay.server.operations.recovery_operations import describe_epoch, is_admitted
+from raftpay.server.operations.relay_positions import RelayTable
+from raftpay.server.protection import Protection
+from raftpay.server.rpc.calls import Call
+from raftpay.server.rpc.tokens import expiring_tokens
+from raftpay.storage.disk import RealFile
+from raftpay.storage.marker_files import read_restore_point
+
+
+class StatusReporter:
+    """Collects the state of the node called `name` from Raft, the ledger and the backup."""
+
+    def __init__(
+        self, config: ClusterConfig, name: str, replica: Replica, protection: Protection, lifecycle: Lifecycle
+    ) -> None:
+        self._config, self._name = config, name
+        self._raft, self._ledger, self._scrubber = replica.raft, replica.ledger, replica.scrubber
+        self._machine, self._protection = replica.machine, protection
+        self._replica, self._restored_to = replica, read_restore_point(replica.disk)
+        self._relays = RelayTable(replica)
+        self._started = time.monotonic()
+        self._lifecycle = lifecycle
+
+    def greet(self, call: Call, request: Greeting) -> None:
+        call.connection.lineage = request.lineage
+        epoch, state = self._machine.epoch, self._lifecycle.state
+        # Report the ledger as open only if that is certain, because a client sticks to the first open ledger it finds.
+        is_open = epoch.is_open and state is not LedgerState.LEADERLESS and not self._lifecycle.is_empty
+        call.answer(
+            Welcome(
+                **asdict(replace(describe_epoch(epoch), is_open=is_open)),
+                roles=tuple(sorted({operation.role.value for operation in call.caller.operations})),
+                standing=state.value,
+                founding_id=self._raft.bootstrap_id,
+                ancestors=self._ancestors(),
+                members_index=self._raft.members_index,
+                members=tuple(filter(None, map(self.client_address, sorted(self._raft.members)))),
+                methods=ANNOUNCED_METHODS,
+            )
+        )
+
+    def _ancestors(self) -> tuple[int, ...]:
+        return tuple(one.origin_id for one in self._machine.epoch.line[1:])
+
+    def shipping(self) -> ShippingInfo | None:
+        """Return the state of the continuous backup, or None if this node makes none."""
+        return (
+            None if self._protection.shipping is None or self._machine.epoch.is_copy else self._protection.shipping.info
+        )
+
+    def following(self) -> FollowingInfo | None:
+        """Return how this standby is following its primary, or None if this cluster is not a standby."""
+        following, promoting = self._protection.following, self._protection.promoting
+        info = None if following is None else following.info
+        return info if info is None or promoting is None else replace(info, arming=promoting.info)
+
+    def client_address(self, name: str) -> str | None:
+        """Return the address at which clients reach a node: from the cluster file, or else from the Raft membership."""
+        if name in self._config.nodes:
+            return self._config.nodes[name].client
+        member = self._raft.members.get(name)
+        return None if member is None else member.client
+
+    def members(self) -> MemberList:
+        """Return the cluster's members as this node knows them, with each one's replication state and health."""
+        peers = {peer.name: peer for peer in self._raft.peers()}
+        survey = HealthSurvey(self._raft.health.peers | {self._name: self._raft.health.own}, voters(self._raft.members))
+        found, history = [], self._raft.history
+        for name, member in sorted(self._raft.members.items()):
+            peer = peers.get(name)
+            found.append(
+                MemberInfo(
+                    name=name,
+                    peer=self._config.nodes[name].peer if name in self._config.nodes else member.peer,
+                    client=self.client_address(name) or "",
+                    is_voter=member.is_voter,
+                    connected=peer is None or peer.is_connected,
+                    match_index=self._raft.last_index if peer is None else peer.match_index,
+                    zone=self._raft.zone_of(name),
+                    is_spare=member.is_spare and not member.is_voter,
+                    replaces=member.replaces,
+                    replaced_by="" if member.replaced is None else member.replaced.by,
+                    command_version=member.command_version,
+                    sickness=survey.sickness(name) if member.is_voter else "",
+                    lacks_history=history.is_partial if peer is None else history.is_known_partial(name),
+                )
+            )
+        return MemberList(self._raft.members_index, self._raft.leader, found)
+
+    def _peer(self, peer: PeerStatus, clock_offset_ns: int | None) -> PeerInfo:
+        is_spare = not peer.is_voter and self._raft.members[peer.name].is_spare
+        return PeerInfo(
+            peer.name, peer.is_connected, peer.match_index, peer.is_voter, _seconds(clock_offset_ns), is_spare
+        )
+
+    def _expiring_clients(self) -> list[ExpiringClient]:
+        tls, access = self._raft.options.tls, self._ledger.access
+        return [
+            ExpiringClient(name, left_s)
+            for left_s, name in ([] if tls is None else tls.expiring_clients())
+            if name not in access or access[name].role
+        ]
+
+    def status(self, refusal: str = "") -> NodeStatus:
+        raft, ledger, clocks = self._raft, self._ledger, self._raft.clock_offsets_ns()
+        leader, tls, machine, state = raft.leader, raft.options.tls, self._machine, self._lifecycle.state
+        # Report a leader as ready if it only waits for the synchronous backup, so that its reason for refusing is seen.
+        is_held = raft.role == "leader" and raft.gate.is_holding and (bool(refusal) or state is LedgerState.CLOSED)
+        return NodeStatus(
+            name=self._name,
+            cluster_id=self._config.cluster_id,
+            version=raftpay.__version__,
+            role=raft.role,
+            is_ready=raft.is_ready or is_held,
+            is_voter=raft.is_voter,
+            is_spare=raft.is_spare,
+            leader=leader,
+            leader_address=None if leader is None else self.client_address(leader),
+            term=raft.term,
+            # Tools read a node's journal up to this index, so leave out entries still waiting for a synchronous backup.
+            commit_index=raft.applied_index if machine.synchronous_term else raft.commit_index,
+            applied_index=raft.applied_index,
+            last_index=raft.last_index,
+            synced_index=raft.synced_index,
+            snapshot_index=raft.snapshot_index,
+            command_version=raft.command_version,
+            members_index=raft.members_index,
+            ledger_time=ledger.time,
+            ledger_ahead_s=max(0, ledger.time - (raft.agreed_ns or ledger.time)) / 1e9,
+            clock_offset_s=_seconds(clocks.get(self._name)),
+            clock_error_max_s=self._config.clocks.error_max_s,
+            accounts=ledger.account_count,
+            transfers=ledger.transfer_count,
+            pendings=ledger.pending_count,
+            accounts_max=self._config.limits.accounts_max,
+            open_holds_max=self._config.limits.open_holds_max,
+            uptime_s=time.monotonic() - self._started,
+            has_quorum=raft.has_quorum,
+            peers=[self._peer(peer, clocks.get(peer.name)) for peer in raft.peers()],
+            scrub=replace(self._scrubber.report, damaged=self._scrubber.damaged),
+            founding_id=raft.bootstrap_id,
+            epoch=describe_epoch(
+                self._machine.epoch, is_admitted=is_admitted(self._machine.epoch, ledger, raft.command_version)
+            ),
+            standing=state.value,
+            waits_for=raft.waits_for,
+            refusal=refusal,
+            certificate_expires_s=None if tls is None else tls.expires_s,
+            shipping=self.shipping(),
+            following=self.following(),
+            is_compiled=native.IS_COMPILED,
+            usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
+            restored_to=self._restored_to,
+            losses=losses_of(self._machine.epoch, ledger.settings),
+            failed_entry=str(self._replica.failed_entry or ""),
+            upgrade_held_by=raft.upgrade_holders,
+            is_disk_full=raft.is_disk_full,
+            expiring_clients=self._expiring_clients(),
+            expiring_tokens=expiring_tokens(ledger, max(ledger.time, raft.agreed_ns or 0)),
+            relays=self._relays.endpoints(),
+            ancestors=self._ancestors(),
+            pause=pause_of(self._replica),
+            automatic=steps_of(ledger) + unlogged_steps(self._replica),
+            spare_problem=raft.spare_problem,
+            replacement=raft.spare_outlook,
+            is_synchronous=bool(machine.synchronous_term if machine.epoch.is_open else machine.origin_synchronous_term),
+            synchronous_waits_for_upgrade=self._lifecycle.mode.waits_for_upgrade,
+            history=self._replica.fetcher.info,
+            data_directory=str(self._config.nodes[self._name].data),
+            pid=os.getpid(),
+        )
+
+
+def _seconds(nanoseconds: int | None) -> float | None:
+    return None if nanoseconds is None else round(nanoseconds / 1e9, 3)

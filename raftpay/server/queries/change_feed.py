@@ -1,0 +1,186 @@
+"""Serves the change feed: checks a reader's cursor, returns the events after it, and waits if there are none yet.
+
+A node keeps no state for a reader between two requests, and only a timer for a reader that is waiting.
+ledger/change_feed.py defines which cursors are valid.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from raftpay.config import LimitsConfig
+from raftpay.errors import CursorLost, NotCommitted, Rejected
+from raftpay.ledger import TIME_MAX, ChangePage, Ledger, Loss
+from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, lineage_of, order_of, try_position
+from raftpay.ledger.slices import Slices
+from raftpay.protocol import ChangesRequest, PackedChangesRequest
+from raftpay.replica.epochs import Epoch
+from raftpay.server.rpc.calls import OVERLOADED, UNAVAILABLE, Call
+from raftpay.wire.fair_share import FairShare
+from raftpay.wire.rpc import encode_in_slices
+
+# ReplicatedLedger is imported only for type checking, so that the in-memory test ledger needs no server libraries.
+if TYPE_CHECKING:
+    from raftpay.replica.replica import ReplicatedLedger
+
+# A list with more items is encoded in parts, so that it does not delay heartbeats. Only a linked chain is that long.
+_ITEMS_AT_ONCE: Final = 1000
+_SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
+_UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
+
+
+def _valid_lineages(lineages: Lineages, request: ChangesRequest) -> Lineages:
+    """Return the versions of the ledger's history (lineages) whose cursors this request may use."""
+    return lineages if isinstance(request, PackedChangesRequest) and request.rewinds else lineages.newest
+
+
+def _cursor_lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
+    place = try_position(min(loss.rewind_to, after, key=order_of))
+    assert place is not None
+    rewind_to = f"{valid.cursor_at(place)}@{since}" if since else valid.cursor_at(place)
+    return CursorLost(
+        f"after: {after!r} is from before the ledger was restored. Undo the events that you have read with a "
+        f"sequence above {loss.sequence}, then continue after {rewind_to}",
+        rewind_to=rewind_to,
+        sequence=loss.sequence,
+    )
+
+
+def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition | None:
+    """Return the position that the cursor `after` points to, or None if this node's ledger does not contain it."""
+    if after in ("start", "end"):
+        return ledger.changes.start if after == "start" else ledger.changes.end
+    position = try_position(after)
+    if position is None or not lineages.knows(after) or lineages.loss_of(after):
+        return None
+    return position if ledger.changes.has(position) else None
+
+
+def _in_kept_lineage(after: str, epoch: Epoch, bootstrap_id: int, lineages: Lineages) -> str:
+    """Translate a cursor that this ledger gave out before it was opened, if the opening has kept the old lineage.
+
+    A node gives out such cursors if it cannot foresee that (cursor_epoch.py), and so does release 0.5.0.
+    """
+    own = f"{bootstrap_id:x}"
+    if lineage_of(after) != own or lineages.knows(after) or epoch.fork is None or order_of(after) > sum(epoch.fork):
+        return after
+    return lineages.newest.first + after.removeprefix(own)
+
+
+def changes_after(
+    ledger: Ledger, request: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
+) -> Slices[ChangePage]:
+    """Return the page of events after the request's cursor, limited to accounts that start with `prefix`.
+
+    Raises Rejected for a bad cursor, or NotCommitted if another node may be able to answer.
+    """
+    after, timed = request.after[:80], _SINCE.search(request.after)
+    since = min(int(timed[1]), TIME_MAX) if timed else 0
+    lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
+    # Do not report the data loss of a restore until an operator opens the ledger, as the restore could be abandoned.
+    losses = [
+        loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
+    ]
+    valid = _valid_lineages(lineages, request)
+    if timed and not timed.start():
+        position: LedgerPosition | None = yield from ledger.changes.before(since)
+    else:
+        position = _position(ledger, _in_kept_lineage(request.after, epoch, bootstrap_id, lineages), valid)
+    if position is not None:
+        make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
+        page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
+        if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
+            # Withhold a cursor from after an unreported data loss, or its reader would never learn of the loss.
+            raise NotCommitted(_UNOPENED)
+        return replace(page, losses=losses, is_copy=epoch.is_copy)
+    if after == "end":
+        raise Rejected(
+            "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "
+            "seconds. Until then, read from the start",
+            code="unsupported",
+        )
+    if try_position(request.after) is None:
+        raise Rejected(
+            f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
+        )
+    if (loss := lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)) is not None:
+        raise _cursor_lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
+    if request.read == "local" and (lineages.knows(after) or not ledger.time):
+        raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
+    if lineages.knows(after) and not (epoch.is_open or epoch.successor or epoch.lineage == bootstrap_id):
+        # The ledger expected to lose nothing, but lacks this event. The opening will report the loss.
+        raise NotCommitted(_UNOPENED)
+    raise CursorLost(
+        f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
+        "read may be gone. Read again from the start, or from a time before the loss, and compare with what you have"
+    )
+
+
+def pre_encode(page: ChangePage) -> Slices[ChangePage]:
+    """Return the page with its long lists already encoded. The work is done in parts, so it does not block the loop."""
+    if len(page.items) > _ITEMS_AT_ONCE:
+        page = replace(page, items=(yield from encode_in_slices(page.items, 64)))
+    if isinstance(page, PackedPage) and sum(len(part.id) for part in page.columns) > _ITEMS_AT_ONCE:
+        page = replace(page, columns=(yield from encode_in_slices(page.columns, 1)))
+    return page
+
+
+class ChangeWaiters:
+    """Implements long polling: holds change feed requests until a new event arrives or their wait time ends.
+
+    `answer` then handles the request like any other query.
+    """
+
+    def __init__(
+        self,
+        replica: "ReplicatedLedger",
+        limits: LimitsConfig,
+        cursor_epoch: Callable[[], Epoch],
+        answer: Callable[[Call, ChangesRequest], None],
+    ) -> None:
+        self._cursor_epoch = cursor_epoch
+        self._replica, self._answer = replica, answer
+        self._waiting_max = limits.queue_requests_max
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}
+        self._shares = FairShare()
+        # The end of the change feed when the current readers began to wait. They are woken when the end moves.
+        self._end = replica.ledger.changes.extent
+        replica.machine.on_applied.append(self._wake_if_changed)
+
+    def submit(self, call: Call, request: ChangesRequest) -> None:
+        replica = self._replica
+        valid = _valid_lineages(self._cursor_epoch().lineages(replica.raft.bootstrap_id), request)
+        position = _position(replica.ledger, request.after, valid)
+        if position is None:
+            # The cursor is unknown, but this node may only be behind. A linearizable read makes it catch up first.
+            self._answer(call, request if request.read == "local" else replace(request, read="linearizable"))
+        elif not request.wait_s or request.after == "end" or not replica.ledger.changes.is_end(position):
+            self._answer(call, request)
+        elif not self._shares.has_room(call.caller.name, 1, self._waiting_max):
+            call.refuse(OVERLOADED, f"{len(self._waiting)} readers are waiting already (queue_requests_max)")
+        else:
+            self._wake_if_changed()
+            self._end = replica.ledger.changes.extent
+            self._shares.add(call.caller.name, 1)
+            self._waiting[call] = request, self._loop.call_later(request.wait_s, self._wake, call)
+
+    def close(self) -> None:
+        while self._waiting:
+            call, (_, timer) = self._waiting.popitem()
+            timer.cancel()
+            call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
+
+    def _wake_if_changed(self) -> None:
+        if self._waiting and self._end != self._replica.ledger.changes.extent:
+            for call in list(self._waiting):
+                self._wake(call)
+
+    def _wake(self, call: Call) -> None:
+        request, timer = self._waiting.pop(call)
+        self._shares.add(call.caller.name, -1)
+        timer.cancel()
+        self._answer(call, request)

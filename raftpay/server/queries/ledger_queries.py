@@ -1,0 +1,169 @@
+"""The table of the queries that need nothing but the ledger, for service.py and for the in-memory ledger of tests.
+
+This module and what it imports must work without the server's libraries.
+"""
+
+from collections.abc import Callable
+from operator import attrgetter
+from types import GeneratorType
+from typing import Any, Final, NamedTuple, Protocol
+
+from msgspec import Struct
+
+from raftpay import protocol
+from raftpay.ledger import AccountQuery, ChangePage, Ledger
+from raftpay.ledger.slices import Slices
+from raftpay.money.units import units_in
+from raftpay.protocol import Operation, Operations
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.losses import losses_of, with_skipped
+from raftpay.server.queries import query_replies
+from raftpay.server.queries.change_feed import changes_after, pre_encode
+from raftpay.server.queries.query_replies import LookupReply
+from raftpay.server.writes.account_scope import AccountsUsed
+from raftpay.wire.rpc import MESSAGE_BYTES_MAX
+
+
+class QuickReplies(Protocol):
+    """Answers the most common queries faster than the ledger does (history/quick_replies.py).
+
+    A method returns something that is encoded like the ledger's own answer, or None if the ledger must be asked.
+    """
+
+    def accounts(self, ids: list[str]) -> object: ...
+
+    def transfers(self, ids: list[str], prefix: str) -> object: ...
+
+    def balance_at(self, account_id: str, time: int) -> object: ...
+
+    def account_page(self, query: AccountQuery, *, with_balances: bool) -> object: ...
+
+
+class QueryContext(Struct, frozen=True):
+    """What a query needs to know besides the ledger: the node's position in the log, and who is asking."""
+
+    # The index of the last log entry that the node has applied.
+    index: int
+    epoch: Epoch = Epoch()
+    bootstrap_id: int = 0
+    # `name` is the caller's name, and `prefix` the account prefix that it is limited to ("" for all accounts).
+    name: str = ""
+    prefix: str = ""
+    reply_bytes_max: int = MESSAGE_BYTES_MAX
+    quick: QuickReplies | None = None
+
+
+# A query function returns the reply, or a generator that computes the reply in short steps. It must have no side
+# effects, because the simulator runs it again. The request is Any because each operation has its own type.
+QueryFunction = Callable[[Ledger, QueryContext, Any], object]
+
+
+class LedgerQuery(NamedTuple):
+    """Describes one query: `answer` computes it, `uses` lists its accounts, and `rows` bounds its rows in memory."""
+
+    answer: QueryFunction
+    uses: AccountsUsed
+    rows: Callable[[Any], int] | None = None
+
+
+def changes_page(ledger: Ledger, at: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
+    page = yield from changes_after(ledger, request, at.epoch, at.bootstrap_id, at.prefix)
+    return (yield from pre_encode(page))
+
+
+def _losses(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.LossInfo]:
+    return [with_skipped(loss, ledger.settings) for loss in losses_of(at.epoch, ledger.settings)]
+
+
+def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object]:
+    lines = yield from ledger.queries.trial_balance()
+    return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
+
+
+def _lookup(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> LookupReply:
+    return LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max)
+
+
+def _accounts(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> object:
+    return (at.quick and at.quick.accounts(request.ids)) or _lookup(ledger, at, request).accounts()
+
+
+def _transfers(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> object:
+    return (at.quick and at.quick.transfers(request.ids, at.prefix)) or _lookup(ledger, at, request).transfers()
+
+
+def _balance_at(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> object:
+    found = at.quick and at.quick.balance_at(request.account_id, request.time)
+    return found or ledger.queries.balance_at(request.account_id, request.time)
+
+
+def _balance_with_currency(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
+    found = _balance_at(ledger, at, request)
+    if isinstance(found, GeneratorType):
+        found = yield from found
+    return None if found is None else (found, ledger.queries.currency_of(request.account_id))
+
+
+def _account_page(*, with_balances: bool) -> QueryFunction:
+    def answer(ledger: Ledger, at: QueryContext, request: protocol.HistoryRequest) -> object:
+        found = at.quick and at.quick.account_page(request.query, with_balances=with_balances)
+        return found or ledger.queries.account_reply(request.query, with_balances=with_balances)
+
+    return answer
+
+
+def _page_rows(request: protocol.HistoryRequest) -> int:
+    return request.query.limit
+
+
+def _in(*fields: str) -> AccountsUsed:
+    return lambda request: [attrgetter(field)(request) for field in fields]
+
+
+# Values for `uses`: the accounts that a caller limited to an account prefix must own to send the query. NO_ACCOUNT lets
+# any caller send it, which is right if the answer leaves out other callers' accounts.
+ALL_ACCOUNTS, NO_ACCOUNT, NAMED_ACCOUNT, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
+
+QUERIES: Final[dict[Operation[Any, Any], LedgerQuery]] = {  # The types are Any because they vary by operation.
+    Operations.units: LedgerQuery(lambda ledger, *_: units_in(ledger.settings), NO_ACCOUNT),
+    Operations.lookup_accounts: LedgerQuery(_accounts, lambda request: request.ids, lambda request: len(request.ids)),
+    Operations.lookup_transfers: LedgerQuery(_transfers, NO_ACCOUNT, lambda request: len(request.ids)),
+    Operations.lookup_transactions: LedgerQuery(lambda *given: _lookup(*given).transactions(), NO_ACCOUNT),
+    Operations.lookup_refusals: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
+        NO_ACCOUNT,
+        lambda request: len(request.ids),
+    ),
+    Operations.audit_subjects: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.audit_subjects(q.ids, at.prefix),
+        NO_ACCOUNT,
+        lambda request: len(request.ids),
+    ),
+    Operations.account_transfers: LedgerQuery(_account_page(with_balances=False), _QUERIED, _page_rows),
+    Operations.account_balances: LedgerQuery(_account_page(with_balances=True), _QUERIED, _page_rows),
+    Operations.balance_at: LedgerQuery(_balance_at, NAMED_ACCOUNT, lambda _: 1),
+    Operations.balance_with_currency: LedgerQuery(_balance_with_currency, NAMED_ACCOUNT, lambda _: 1),
+    Operations.query_transfers: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), NO_ACCOUNT
+    ),
+    Operations.open_holds: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.open_holds(q.query, at.prefix),
+        lambda q: filter(None, [q.query.account_id]),
+    ),
+    Operations.list_accounts: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
+    ),
+    Operations.trial_balance: LedgerQuery(_trial_balance, ALL_ACCOUNTS),
+    Operations.balances: LedgerQuery(
+        lambda ledger, at, q: query_replies.sum_part(ledger, at.epoch.lineage, q),
+        lambda request: [request.query.account_id or request.query.prefix],
+    ),
+    Operations.value_transfers: LedgerQuery(
+        lambda ledger, at, q: query_replies.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
+    ),
+    Operations.related_transfers: LedgerQuery(
+        lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), NO_ACCOUNT
+    ),
+    Operations.losses: LedgerQuery(_losses, ALL_ACCOUNTS),
+    Operations.period: LedgerQuery(lambda ledger, *_: query_replies.period_lock(ledger), NO_ACCOUNT, lambda _: 0),
+}

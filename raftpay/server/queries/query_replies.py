@@ -1,0 +1,172 @@
+"""Builds the replies to lookups, sums and statements, and keeps their cursors safe across a restore.
+
+Everything here is a pure function of the ledger, so the simulator can repeat it.
+
+A recovery that loses data starts a new version of the ledger's history, called a lineage. Old row numbers may then
+point to other rows. So each cursor names its lineage, and a cursor of an older lineage is refused.
+
+Sums and statements by value date are computed as of a position, `LINEAGE-ROW-ACCOUNT-TIME`, which was the end of the
+ledger at some moment. Rows never change, so a position means the same on every node that has reached it.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Final
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from raftpay.errors import CursorLost, NotCommitted, TooLargeError
+from raftpay.ledger import AccountRecord, Ledger, Page, TransactionRecord, TransferRecord
+from raftpay.ledger.change_feed import LedgerPosition
+from raftpay.ledger.days import OFFSET_SETTING, Calendar, date_of
+from raftpay.ledger.query.history import ROWS_PER_SLICE
+from raftpay.ledger.query.report_queries import end_of_cursor
+from raftpay.ledger.reports import PeriodLock, ValueQuery
+from raftpay.ledger.slices import Slices
+from raftpay.protocol import (
+    AccountsRequest,
+    BalancesRequest,
+    HistoryRequest,
+    HoldsRequest,
+    LedgerClock,
+    Request,
+    TransfersRequest,
+    ValueDatesRequest,
+)
+from raftpay.server.writes.account_scope import is_visible_to
+
+RESTART_ADVICE = "Start again at the first page, and compare it with what you have"
+_LINEAGE_END = "."
+_PAGED: Final = HistoryRequest, AccountsRequest, HoldsRequest, TransfersRequest, ValueDatesRequest
+
+
+def strip_lineage(request: Request, lineage: int) -> Request:
+    """Remove the prefix that `with_lineage` added to the request's cursor. Raises CursorLost if data was lost since."""
+    if not isinstance(request, _PAGED) or not request.query.cursor:
+        return request
+    found, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
+    if found != _lineage_text(lineage):
+        raise CursorLost(
+            f"query.cursor: {request.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
+            f"be missing. {RESTART_ADVICE}"
+        )
+    return replace(request, query=replace(request.query, cursor=cursor))
+
+
+def with_lineage(reply: object, lineage: int) -> object:
+    """Prefix the reply's cursor with `lineage`, an id that changes whenever a restore loses data."""
+    if lineage and isinstance(reply, Page) and reply.cursor:
+        return replace(reply, cursor=f"{_lineage_text(lineage)}{_LINEAGE_END}{reply.cursor}")
+    return reply
+
+
+def _lineage_text(lineage: int) -> str:
+    return f"{lineage:x}" if lineage else ""
+
+
+_encode: Final = msgpack.Encoder().encode
+
+
+class LookupReply:
+    """Looks up records by id for a caller limited to `prefix`, and raises TooLargeError if the reply gets too long.
+
+    A short request can ask for a huge reply, so the size is checked during the lookup and not only at the end.
+    """
+
+    def __init__(self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int) -> None:
+        self._queries, self._ids, self._prefix = ledger.queries, ids, prefix
+        self._size_bytes, self._size_bytes_max = 0, size_bytes_max
+
+    def accounts(self) -> Slices[list[AccountRecord | None]]:
+        """Read the accounts' details, and then all their balances without yielding, so that those are of one moment."""
+        details = yield from self._queries.account_details(self._ids)
+        found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE], details)
+        while len(found) < len(self._ids):
+            self._count(len(_encode([one.metadata for one in part if one and one.metadata])))
+            part = self._queries.lookup_accounts(self._ids[len(found) : len(found) + ROWS_PER_SLICE], details)
+            found += part
+        return found
+
+    def transfers(self) -> Slices[list[TransferRecord | None]]:
+        def keep(record: TransferRecord) -> TransferRecord | None:
+            # A limited caller gets "not found" for transfers between other callers' accounts.
+            if self._prefix and not is_visible_to(record, self._prefix):
+                return None
+            if record.metadata:
+                self._count(len(_encode(record)) * self._repeats[record.id])
+            return record
+
+        return self._queries.lookup_transfers(self._ids, keep)
+
+    def transactions(self) -> Slices[list[Raw | None]]:
+        def keep(record: TransactionRecord) -> Raw:
+            encoded = Raw(_encode(record))
+            self._count(len(encoded) * self._repeats[record.id])
+            return encoded
+
+        return self._queries.map_transactions(self._ids, self._prefix, keep)
+
+    @cached_property
+    def _repeats(self) -> Counter[str]:
+        return Counter(self._ids)
+
+    def _count(self, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+        if self._size_bytes > self._size_bytes_max:
+            raise TooLargeError(
+                f"the answer has {self._size_bytes} bytes or more, at most {self._size_bytes_max} are sent "
+                "(message_bytes_max): ask for fewer at once"
+            )
+
+
+_POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0-9]{1,19})")
+
+
+def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
+    """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits."""
+    end, time = _position(ledger, lineage, request.query.position)
+    if request.progress:
+        _check_reached(ledger, LedgerPosition(request.progress.row, 0))
+    part = ledger.queries.partial_sum(request.query, end, (request.after, request.until))
+    progress = yield from part.run(request.progress, request.work_max)
+    lines = [(*key, line[0], *map(str, line[1:])) for key, line in part.sums.lines().items()]
+    yield
+    position = f"{lineage:x}-{end.row}-{end.account}-{time}"
+    return {"lines": lines, "progress": progress, "position": position, "time": time}
+
+
+def value_transfers(ledger: Ledger, lineage: int, query: ValueQuery) -> Slices[Page[TransferRecord]]:
+    end = end_of_cursor(query.cursor) if query.cursor else _position(ledger, lineage, query.position)[0].row
+    _check_reached(ledger, LedgerPosition(end, 0))
+    return ledger.queries.value_transfers(query, end)
+
+
+def ledger_clock(ledger: Ledger, now_ns: int) -> LedgerClock:
+    return LedgerClock(now_ns, Calendar.of(ledger.settings).offset_minutes, OFFSET_SETTING in ledger.settings)
+
+
+def period_lock(ledger: Ledger) -> PeriodLock:
+    calendar = Calendar.of(ledger.settings)
+    return PeriodLock(date_of(calendar.closed) if calendar.closed > 0 else None, calendar.offset_minutes)
+
+
+def _position(ledger: Ledger, lineage: int, text: str) -> tuple[LedgerPosition, int]:
+    if not text:
+        return ledger.changes.extent, ledger.time
+    if (found := _POSITION.fullmatch(text)) is None:
+        raise ValueError(f"position: found {text!r}, expected that of an earlier answer")
+    if int(found[1], 16) != lineage:
+        raise CursorLost(
+            f"query.position: the ledger was restored since {text}, so rows may be missing. {RESTART_ADVICE}"
+        )
+    _check_reached(ledger, end := LedgerPosition(int(found[2]), int(found[3])))
+    return end, int(found[4])
+
+
+def _check_reached(ledger: Ledger, position: LedgerPosition) -> None:
+    end = ledger.changes.extent
+    if position.row > end.row or position.account > end.account:
+        raise NotCommitted("this node has not reached that position: it is behind, or that is of another ledger")

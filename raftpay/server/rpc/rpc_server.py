@@ -1,0 +1,471 @@
+"""The TCP server for clients: accepts connections, reads requests, writes responses and enforces the limits on them.
+
+It uses asyncio protocols rather than streams. So a request is handled in the iteration of the event loop in which its
+bytes arrive, and all responses of an iteration leave in one write. This module knows nothing about individual
+operations. Whatever bytes a client sends, the worst consequence is that its connection is closed.
+"""
+
+import asyncio
+import logging
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from typing import Final, cast
+
+from raftpay.config import LimitsConfig
+from raftpay.errors import ProtocolError
+from raftpay.ledger import Access
+from raftpay.log import log_line
+from raftpay.server.payment_priority import REST_S_MAX, PaymentPriority
+from raftpay.server.rpc.callers import (
+    LOCAL,
+    NODE,
+    UNAUTHENTICATED,
+    Caller,
+    known_client,
+)
+from raftpay.server.rpc.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, Call
+from raftpay.server.rpc.rpc_calls import BeginRequest, RpcCall, begin_request
+from raftpay.server.rpc.slow_clients import CHECK_INTERVAL_S, SlowClientGuard
+from raftpay.wire.fair_share import LoopTimeBudget
+from raftpay.wire.limits import LogThrottle, ThrottledLog, unauthenticated_max
+from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
+from raftpay.wire.sockets import Listener, listen
+from raftpay.wire.tls import NodeTls, client_in
+
+logger = logging.getLogger("raftpay.node")
+
+# The server stops starting a client's requests once this many bytes of responses to it wait in the write buffer.
+_UNCOUNTED_BYTES_MAX: Final = 256 * 1024
+# A decoded request that waits to be started takes about this much memory, in addition to its own bytes.
+_MESSAGE_BYTES: Final = 200
+# Once a client's responses in one loop iteration reach this size, no more of its requests are started.
+WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024
+# The most bytes that are encrypted and written in one loop iteration. Writing more at once would delay heartbeats.
+_PIECE_BYTES: Final = 2 * 1024 * 1024
+# A client's queries are refused once its unsent responses exceed this many maximum-size messages.
+UNSENT_MESSAGES_MAX: Final = 8
+# Reading from a client pauses after it has sent BULK_BYTES at once. Only BULK_PER_TURN such clients resume in each loop
+# iteration. Without the pause, uvloop would read up to 8 MB from one client, blocking the loop for 0.1 s.
+BULK_BYTES: Final = 64 * 1024
+BULK_PER_TURN: Final = 4
+_TOGETHER_BYTES: Final = 32 * 1024
+# A closing connection gets this long to deliver its last responses.
+CLOSE_TIMEOUT_S: Final = 1.0
+# The most clients that can be waiting to log in with a token. Beyond that, the oldest is disconnected.
+UNAUTHENTICATED_MAX: Final = 256
+LOG_IN_TIMEOUT_S: Final = 3.0
+LOG_IN_BYTES_MAX: Final = 1024
+
+
+def _size_of(message: RpcMessage) -> int:
+    return len(message.params if isinstance(message, RpcRequest) else message.result)
+
+
+class _Connection(asyncio.Protocol):
+    """One client's connection. It stops reading while the client has too many open requests or unread responses."""
+
+    def __init__(self, server: "RpcServer") -> None:
+        self._server = server
+        self._loop = server.loop
+        self._decoder = RpcDecoder(server.limits.message_bytes_max)
+        # `connection_made` sets this before any other callback runs.
+        self._transport: asyncio.Transport
+        self.caller = LOCAL
+        # Received bytes that are not decoded yet, because the caller has used up its share of the event loop's time.
+        self._unread = b""
+        # The requests that are decoded, and wait because the client has too many requests in flight.
+        self._backlog: deque[RpcMessage] = deque()
+        self.in_flight = 0
+        self.sent_several = False
+        # True while a request is being started. Its response is then buffered, as more requests may follow it.
+        self._is_beginning = False
+        # The responses of one loop iteration are collected here and written together at its end.
+        self._responses: list[bytes | memoryview] = []
+        self._responses_bytes = 0
+        self._is_reading = True
+        self._is_write_paused = False
+        self.lineage: int | None = None
+        self.last_write: Call | None = None
+        # True while reading is paused because the client has just sent a large amount of data.
+        self._is_throttled = False
+        # True while a large request waits in favour of payments (payment_priority.py), and when it must begin.
+        self._is_resting = False
+        self._rests_until_s: float | None = None
+        # True if `SlowClientGuard` currently tracks an incomplete message of this connection.
+        self._is_part_known = False
+        # True once nothing more will be read, because the connection is closing or has sent invalid bytes.
+        self._is_closing = False
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+
+    @property
+    def is_held_back(self) -> bool:
+        """Return whether the server has paused reading from this client."""
+        return not self._is_reading
+
+    @property
+    def unsent_bytes(self) -> int:
+        """Return the size of the responses that have not been sent to the client yet."""
+        return self._transport.get_write_buffer_size() + self._responses_bytes
+
+    @property
+    def is_full(self) -> bool:
+        """Return whether queries should be refused, because too many replies are unread or the client has gone."""
+        if self._is_write_paused and self._server.slow_clients.is_exhausted:
+            return True
+        return self._is_closing or self.unsent_bytes > UNSENT_MESSAGES_MAX * self._server.limits.message_bytes_max
+
+    # ---- asyncio.Protocol -------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # The cast is needed because uvloop's transports do not inherit from asyncio's.
+        self._transport = transport = cast(asyncio.Transport, transport)
+        transport.set_write_buffer_limits(high=_UNCOUNTED_BYTES_MAX)
+        if (certificate := transport.get_extra_info("peercert")) is not None:
+            client = client_in(certificate)
+            self.caller = UNAUTHENTICATED if not certificate else NODE if client is None else known_client(*client)
+            if client is not None and self._server.tls is not None:
+                self._server.tls.note_client(client[0], certificate["notAfter"])
+        if self.caller is UNAUTHENTICATED:
+            self._decoder.message_bytes_max = LOG_IN_BYTES_MAX
+            self._server.await_log_in(self)
+        else:
+            self._enter()
+
+    def _enter(self) -> None:
+        limit = self._server.limits.connections_max
+        if not self._server.admit(self):
+            self.hang_up(OVERLOADED, f"{limit} clients are connected already (connections_max); try another node")
+
+    def identify(self, caller: Caller) -> None:
+        was_unauthenticated, self.caller = self.caller is UNAUTHENTICATED, caller
+        if was_unauthenticated:
+            self._decoder.message_bytes_max = self._server.limits.message_bytes_max
+            self._server.forget(self)
+            self._enter()
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        if self.caller is UNAUTHENTICATED and len(self._unread) + len(data) > LOG_IN_BYTES_MAX:
+            # Disconnect without decoding, because thousands of tiny requests would block the event loop.
+            self.hang_up(PROTOCOL, f"more than {LOG_IN_BYTES_MAX} bytes came before a token: log in first")
+            return
+        self._unread += data
+        if len(data) >= BULK_BYTES:
+            self._is_throttled = True
+            self._server.rest(self)
+        self._start_requests()
+
+    def wake(self) -> None:
+        """Resume reading from a client that was paused for sending a large amount of data."""
+        self._is_throttled = False
+        self._set_reading()
+
+    def pause_writing(self) -> None:
+        self._is_write_paused = True
+        self._server.slow_clients.stopped_reading(self, self._loop.time())
+        # Run `limit_replies` later. It can close this transport, which is in the middle of a write right now.
+        self._loop.call_soon(self._server.slow_clients.limit_replies)
+        self._set_reading()
+
+    def resume_writing(self) -> None:
+        self._is_write_paused = False
+        self._server.slow_clients.resumed_reading(self)
+        self._start_requests()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_closing = True
+        self._backlog.clear()
+        self._drop_responses()
+        self.last_write = None  # Break a reference cycle, so that the buffers are freed at once.
+        self._server.forget(self)
+        if not self.closed.done():
+            self.closed.set_result(None)
+
+    # ---- requests in, responses out ---------------------------------------------------------------------------------
+
+    def _has_room(self) -> bool:
+        """Return whether one more request of this client may be started.
+
+        Requests answered in this loop iteration still count as in flight, so that one client's flood of quick queries
+        cannot starve the others.
+        """
+        return (
+            self.in_flight + len(self._responses) < self._server.limits.requests_in_flight_max
+            and self._responses_bytes < WRITE_BUFFER_BYTES_MAX
+            and not self._is_write_paused
+        )
+
+    def _may_begin(self) -> bool:
+        """Return whether the first request of the backlog may be started now. A large one may have to wait."""
+        if self._is_resting or not self._has_room():
+            return False
+        size_bytes = _size_of(self._backlog[0])
+        if size_bytes >= _TOGETHER_BYTES and (delay_s := self._server.priority.delay_s(self, size_bytes)):
+            now_s = self._loop.time()
+            self._rests_until_s = self._rests_until_s or now_s + REST_S_MAX
+            if now_s < self._rests_until_s:
+                self._is_resting = True
+                self._loop.call_later(delay_s, self._end_rest)
+        return not self._is_resting
+
+    def _end_rest(self) -> None:
+        self._is_resting = False
+        self._start_requests()
+
+    def _start_requests(self) -> None:
+        """Start as many received requests as the limits allow, then pause or resume reading accordingly."""
+        turns, name, is_new = self._server.turns, self.caller.name, False
+        while not self._is_closing and (self._may_begin() if self._backlog else self._unread):
+            if not turns.try_start(name, self._start_requests):
+                break
+            begun_s = self._loop.time()
+            if not self._backlog:
+                is_new |= self._decode()
+            # Short requests that arrived together start together, so they can share a log entry or a read barrier.
+            size_bytes = 0
+            while self._backlog and size_bytes < _TOGETHER_BYTES and self._may_begin() and not self._is_closing:
+                size_bytes += _size_of(self._backlog[0])
+                self._begin(self._backlog.popleft())
+            turns.charge(name, begun_s)
+            if size_bytes >= _TOGETHER_BYTES:
+                self._server.priority.charge(self, self._loop.time() - begun_s)
+        part_bytes = self._decoder.part_bytes + len(self._unread)
+        if self._backlog:
+            # Estimate the backlog's memory. Only its first request can be large: the others arrived in a single read.
+            part_bytes += _size_of(self._backlog[0]) + _MESSAGE_BYTES * len(self._backlog)
+        if (part_bytes or self._is_part_known) and not self._is_closing:
+            self._is_part_known = part_bytes > 0
+            self._server.slow_clients.received(self, part_bytes, is_new=is_new, now_s=self._loop.time())
+        self._set_reading()
+
+    def _decode(self) -> bool:
+        """Decode the received bytes into the backlog, and return whether they completed a message."""
+        data, self._unread = self._unread, b""
+        try:
+            self._backlog += self._decoder.feed(data)
+        except ProtocolError as error:
+            self.hang_up(PROTOCOL, str(error))
+        self.sent_several = len(self._backlog) > 1
+        return bool(self._backlog)
+
+    def _begin(self, message: RpcMessage) -> None:
+        if not isinstance(message, RpcRequest):
+            self.hang_up(PROTOCOL, "a response to nothing: clients send requests, [0, id, method, params]")
+            return
+        self.in_flight += 1
+        self._is_beginning, self._rests_until_s = True, None
+        call = RpcCall(self, message.message_id, len(message.params), self._server.refused, self._log_forbidden)
+        begin_request(self._server.begin, call, message)
+        self._is_beginning = False
+
+    def _log_forbidden(self, caller: Caller, reason: str) -> None:
+        peer = self._transport.get_extra_info("peername")
+        host = peer[0] if peer else "unknown"
+        if caller is UNAUTHENTICATED:
+            self._server.refused_logins.write((host, reason), address=host, reason=reason)
+        else:
+            self._server.refused_calls.write((host, caller.name), caller=caller.name, address=host, reason=reason)
+
+    def send(self, response: bytes) -> None:
+        """Send the response to a request from this connection, or drop it if the client has disconnected."""
+        self.in_flight -= 1
+        if self._transport.is_closing():
+            return
+        if not self._responses:
+            if not self.in_flight and not self._is_beginning and self._is_reading and len(response) <= _PIECE_BYTES:
+                # Write at once: no other request is in flight, so there is no response to batch this one with.
+                self._transport.write(response)
+                return
+            self._loop.call_soon(self._flush)
+        self._responses.append(response)
+        self._responses_bytes += len(response)
+        if self.caller is UNAUTHENTICATED:
+            self.close()
+
+    def _flush(self) -> None:
+        if self._responses:
+            self._transport.write(self._take_piece())
+            if self._is_write_paused:
+                self._server.slow_clients.limit_replies()
+        if self._backlog:
+            self._start_requests()
+        else:
+            self._set_reading()
+
+    def _take_piece(self) -> bytes | memoryview:
+        """Remove and return up to _PIECE_BYTES of responses. The rest is written in the next loop iteration."""
+        taken, self._responses, size_bytes = self._responses, [], 0
+        for place, response in enumerate(taken if self._responses_bytes > _PIECE_BYTES else ()):
+            if len(response) > (room := _PIECE_BYTES - size_bytes):
+                whole = memoryview(response)
+                taken, self._responses = [*taken[:place], whole[:room]], [whole[room:], *taken[place + 1 :]]
+                self._loop.call_soon(self._flush)
+                break
+            size_bytes += len(response)
+        self._responses_bytes = max(0, self._responses_bytes - _PIECE_BYTES)
+        return taken[0] if len(taken) == 1 else b"".join(taken)
+
+    def _set_reading(self) -> None:
+        """Pause or resume reading from the socket, depending on whether another request could be started."""
+        may_read = not (self._backlog or self._is_throttled or len(self._unread) >= BULK_BYTES) and self._has_room()
+        if may_read is self._is_reading or self._is_closing:
+            return
+        self._is_reading = may_read
+        self._transport.resume_reading() if may_read else self._transport.pause_reading()
+
+    # ---- the end ----------------------------------------------------------------------------------------------------
+
+    def hang_up(self, code: str, message: str) -> None:
+        """Send the pending responses and then an error that says why, and close the connection."""
+        peer = self._transport.get_extra_info("peername")
+        self._server.note_hung_up(f"{peer[0]}:{peer[1]}" if peer else "unknown", code, message)
+        self._backlog.clear()
+        self._responses.append(encode_error(0, code, message))
+        self.close()
+
+    def close(self) -> None:
+        self._is_closing = True
+        self._transport.write(b"".join(self._responses))
+        self._drop_responses()
+        self._transport.close()
+
+    def _drop_responses(self) -> None:
+        self._responses.clear()
+        self._responses_bytes = 0
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+
+class RpcServer:
+    """Accepts client connections and passes their requests to `begin`, which must answer each call once.
+
+    `access` returns the access list. While that is empty, every client needs a certificate. `lost_access`
+    returns why a caller must be disconnected, or "".
+
+    `refused` counts refused requests by error code. The sampler clears it every second.
+    """
+
+    def __init__(
+        self,
+        limits: LimitsConfig,
+        begin: BeginRequest,
+        access: Callable[[], Mapping[str, Access]],
+        lost_access: Callable[[Caller], str],
+        priority: PaymentPriority,
+    ) -> None:
+        self.limits, self.priority = limits, priority
+        self.begin = begin
+        self.refused: Counter[str] = Counter()
+        self.loop = asyncio.get_running_loop()
+        self._connections: set[_Connection] = set()
+        # These clients have yet to log in. They are kept oldest first, each with the timer that disconnects it.
+        self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
+        self._listener: Listener | None = None
+        self.tls: NodeTls | None = None
+        self._access, self._lost_access = access, lost_access
+        self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
+        # These clients were paused for sending a lot of data, and resume in this order.
+        self._throttled: deque[_Connection] = deque()
+        self._hang_ups = LogThrottle()
+        self.refused_logins = ThrottledLog(logger, "login refused")
+        self.refused_calls = ThrottledLog(logger, "call refused")
+        self._check_timer: asyncio.TimerHandle | None = None
+
+    async def start(self, address: str, tls: NodeTls | None) -> None:
+        """Listen on "host:port". Raises ConfigError if the port is not available."""
+        self.tls = tls
+        context = None if tls is None else lambda: tls.accepting_tokens if self._access() else tls.accepting_clients
+        self._listener = await listen(self.connect, address, key="client", tls=context)
+        self._check_clients()
+
+    def _check_clients(self) -> None:
+        """Disconnect stalled and revoked clients, log how many were disconnected, and schedule the next check."""
+        now_s = self.loop.time()
+        self.slow_clients.look(now_s)
+        self._disconnect_revoked()
+        if untold := self._hang_ups.take_suppressed_count(now_s):
+            log_line(logger, logging.WARNING, "more clients disconnected", count=untold)
+        self._check_timer = self.loop.call_later(CHECK_INTERVAL_S, self._check_clients)
+
+    def _disconnect_revoked(self) -> None:
+        """Disconnect clients whose access was revoked or has expired, once their requests are answered."""
+        for connection in self.connections:
+            if not connection.in_flight and (reason := self._lost_access(connection.caller)):
+                connection.hang_up(BAD_TOKEN, reason)
+
+    def connect(self) -> _Connection:
+        return _Connection(self)
+
+    def stop_listening(self) -> None:
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+        if self._listener is not None:
+            self._listener.close()
+
+    async def stop(self) -> None:
+        """Close every connection after sending its last responses."""
+        self.stop_listening()
+        connections = [*self._connections, *self._unauthenticated]
+        for connection in connections:
+            connection.close()
+        if connections:
+            await asyncio.wait([connection.closed for connection in connections], timeout=CLOSE_TIMEOUT_S)
+        for connection in (*self._connections, *self._unauthenticated):
+            connection.abort()
+
+    @property
+    def connections(self) -> frozenset[_Connection]:
+        """Return the current connections of authenticated clients."""
+        return frozenset(self._connections)
+
+    # ---- for its connections ----------------------------------------------------------------------------------------
+
+    def admit(self, connection: _Connection) -> bool:
+        """Register a new connection, and return False if the server is full.
+
+        A full server first tries to make room, by closing a connection of the caller that has the most.
+        """
+        if len(self._connections) >= self.limits.connections_max:
+            counts = Counter(one.caller.name for one in self._connections)
+            ((name, most),) = counts.most_common(1)
+            if most <= counts[connection.caller.name] + 1:
+                return False
+            idlest = min((one for one in self._connections if one.caller.name == name), key=lambda one: one.in_flight)
+            idlest.hang_up(OVERLOADED, f"{name} has {most} connections, and another caller needs one (connections_max)")
+            self.forget(idlest)
+            idlest.abort()
+        self._connections.add(connection)
+        return True
+
+    def await_log_in(self, connection: _Connection) -> None:
+        """Give a client without a certificate a few seconds to log in before it is disconnected."""
+        if len(self._unauthenticated) >= unauthenticated_max(UNAUTHENTICATED_MAX):
+            oldest = next(iter(self._unauthenticated))
+            self.forget(oldest)
+            oldest.abort()
+        self._unauthenticated[connection] = self.loop.call_later(LOG_IN_TIMEOUT_S, connection.abort)
+
+    def forget(self, connection: _Connection) -> None:
+        self._connections.discard(connection)
+        if (timer := self._unauthenticated.pop(connection, None)) is not None:
+            timer.cancel()
+        self.slow_clients.forget(connection)
+
+    def rest(self, connection: _Connection) -> None:
+        """Queue a connection that has sent a lot of data, so that reading from it resumes in a later loop iteration."""
+        if not self._throttled:
+            self.loop.call_soon(self._wake_some)
+        self._throttled.append(connection)
+
+    def _wake_some(self) -> None:
+        for _ in range(min(BULK_PER_TURN, len(self._throttled))):
+            self._throttled.popleft().wake()
+        if self._throttled:
+            self.loop.call_soon(self._wake_some)
+
+    def note_hung_up(self, address: str, code: str, reason: str) -> None:
+        """Log that a client was disconnected. This is rate-limited, because a client may reconnect in a tight loop."""
+        if self._hang_ups.should_log(self.loop.time()):
+            log_line(logger, logging.WARNING, "client disconnected", address=address, code=code, reason=reason)

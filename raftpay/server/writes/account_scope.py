@@ -1,0 +1,275 @@
+"""The rules for limited callers, whose token is restricted to the accounts whose ids start with a given prefix.
+
+1. A limited caller may read, open, debit, freeze, limit or close only its own accounts. It may credit any account.
+2. It may open only accounts that cannot be overdrawn. Otherwise it could create money and give it to anybody.
+3. It may settle only its own holds and holds in its favour, and reverse only payments that it received
+   (ledger/rules/permissions.py).
+4. About another caller's account, a result reveals only whether that account accepted a payment.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftpay.ledger import (
+    ID_LENGTH_MAX,
+    LEGS_MAX,
+    Account,
+    AccountFlag,
+    AccountRecord,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Page,
+    Transfer,
+    TransferFlag,
+    TransferRecord,
+)
+from raftpay.ledger.internal_accounts import FILE_HASH_LENGTH, FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
+from raftpay.ledger.rules.permissions import is_in_prefix
+from raftpay.ledger.rules.transactions import complete_legs
+from raftpay.protocol import Operation, Operations
+from raftpay.server.writes.requests import CheckedRequest
+from raftpay.wire.rpc import array_length
+
+# A function that returns the ids of the accounts that a request uses. None means that the operation concerns all
+# accounts. The argument is Any because each operation has its own request type.
+AccountsUsed = Callable[[Any], Iterable[str]] | None
+
+
+class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A partly decoded transaction. Its conditions and metadata stay encoded, because they are slow to decode."""
+
+    id: str
+    legs: list[Transfer] = []
+    conditions: msgspec.Raw = msgspec.Raw(b"\x90")
+    metadata: msgspec.Raw = msgspec.Raw()
+    reverses: str = ""
+
+    @property
+    def has_conditions(self) -> bool:
+        return array_length(memoryview(self.conditions)) > 0
+
+
+class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransactions.__struct_config__.tag):
+    events: list[_Outline]
+
+
+class _AccountOutline(Account, frozen=True, array_like=True, gc=False):
+    """An account whose metadata stays encoded."""
+
+    metadata: msgspec.Raw = msgspec.Raw()  # type: ignore[assignment]  # never read
+
+
+class _AccountOutlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateAccounts.__struct_config__.tag):
+    events: list[_AccountOutline]
+
+
+_account_outlines: Final = msgspec.msgpack.Decoder(_AccountOutlines).decode
+_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
+_conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
+# This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). Callers limited to
+# some accounts must not use them: the ids are predictable, and taking one would block somebody else's payment file.
+_OF_PAY: Final = re.compile(
+    rf"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{{24}}|[0-9a-f]{{{FILE_HASH_LENGTH}}}:\d+:\d+$"
+)
+# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). The first group is an account
+# id, and only that account's owner may use the transfer id. The owner may also use it for a zero transfer between the
+# internal accounts in which `raftpay pay` records its files.
+_OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
+# Each reserved id begins with one of these words and a colon, or with 32 characters and a colon. The compiled screening
+# leaves all such ids to this module.
+RESERVED_WORDS: Final = (b"file", b"name", b"run", b"through", b"done", b"ids", b"again", b"like", b"iso", b"raftpay")
+_REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
+_SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
+_TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
+_LINKED: Final = int(TransferFlag.LINKED)
+_USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
+_IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
+# A transfer with one of these flags can be undone at no cost, so a caller could use it to test another's balance.
+_TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
+
+
+def scope_refusal(name: str, prefix: str, complaint: str) -> str:
+    return f"{name} may use only accounts {prefix}…: {complaint}"
+
+
+def transfers_in(request: CheckedRequest) -> list[Transfer]:
+    """Return the transfers of a request, or the legs of its transactions as the ledger would record them."""
+    batch = _batch_of(request.encoded)
+    assert not isinstance(batch, CreateAccounts)
+    if isinstance(batch, CreateTransfers):
+        return batch.events
+    # Mark every leg of a conditional transaction as LINKED, because a failed condition undoes even the last leg.
+    return [
+        replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
+        for event in batch.events
+        for leg in complete_legs(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
+    ]
+
+
+def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
+    """Return (transaction id, id of the reversed transaction) for each conditional reversal in the request."""
+    # A reversal counts as LEGS_MAX events, so a request with a lower count cannot contain one.
+    if request.event_count < LEGS_MAX or not request.is_transactions:
+        return []
+    events = _batch_of(request.encoded).events
+    return [(event.id, event.reverses) for event in events if event.reverses and event.has_conditions]
+
+
+def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
+    """Yield the accounts that a caller limited to an account prefix must own to send these transfers.
+
+    The accounts of a post, void or reversal come from its target, and are checked in ledger/rules/permissions.py.
+    """
+    for event in events:
+        if message := _OF_MESSAGE.fullmatch(event.id):
+            yield message[1]
+            is_plain = event.flags in (0, TransferFlag.LINKED)
+            if is_plain and (event.debit_account, event.credit_account, event.amount) == (
+                FILES_ACCOUNT,
+                RUNS_ACCOUNT,
+                0,
+            ):
+                continue
+        if not event.flags & _TARGETED:
+            yield event.debit_account
+        # With these flags the caller must also own the credit account. Otherwise it could close another's account, or
+        # learn its balance (from a balancing transfer) or its opening time (from an import).
+        if event.flags & _USES_CREDIT:
+            yield event.credit_account
+
+
+def used_by_transactions(request: _Outlines) -> Iterator[str]:
+    for event in request.events:
+        if message := _OF_MESSAGE.fullmatch(event.id):
+            yield message[1]
+        yield from used_by_transfers(event.legs)
+        yield from {condition.account_id: None for condition in _conditions_in(event.conditions)}
+
+
+def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
+    return (event.id for event in request.events if event not in _REGISTER)
+
+
+def filter_own_accounts(reply: object, prefix: str) -> object:
+    """Drop the ledger's internal accounts from a page of accounts. Their ids can start with the caller's prefix too."""
+    if not isinstance(reply, Page):
+        return reply
+    items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_in_prefix(one.id, prefix)]
+    return Page(items, reply.cursor)
+
+
+def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
+    if transfer.debit_account == FILES_ACCOUNT and (message := _OF_MESSAGE.fullmatch(transfer.id)):
+        return is_in_prefix(message[1], prefix)
+    return is_in_prefix(transfer.debit_account, prefix) or is_in_prefix(transfer.credit_account, prefix)
+
+
+def scope_violation(
+    operation: Operation[Any, Any], uses: AccountsUsed, request: Any, prefix: str
+) -> str:  # `request` is Any because each operation has its own request type.
+    """Return why a caller limited to `prefix` may not send this request, or "" if it may."""
+    if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
+        return "query_transfers concerns all accounts, unless it searches by reference or metadata"
+    if uses is None:
+        return f"{operation.name} concerns all accounts"
+    if isinstance(request, CheckedRequest):
+        if request.doubtful is not None:
+            return ""
+        request = _batch_of(request.encoded) if request.is_transfers else _accounts_of(request)
+    foreign = next((name for name in dict.fromkeys(uses(request)) if not is_in_prefix(name, prefix)), None)
+    if foreign is not None:
+        used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
+        return f"{operation.name} {used}"
+    if operation is Operations.create_accounts:
+        return _overdraft_violation(event for event in request.events if event not in _REGISTER)
+    if operation is Operations.create_transfers:
+        return next(filter(None, map(_transfer_violation, request.events)), "")
+    if operation is Operations.create_transactions:
+        # A transaction's id is wrapped in a dummy transfer, so that the checks for transfer ids apply to it.
+        events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
+        return next(filter(None, map(_transfer_violation, events)), "")
+    return ""
+
+
+def _accounts_of(request: CheckedRequest) -> object:
+    """Decode a batch of accounts, but skip their metadata unless it could tell one of them from those of _REGISTER."""
+    batch = _account_outlines(request.encoded)
+    has_register = any(event.id in (FILES_ACCOUNT, RUNS_ACCOUNT) for event in batch.events)
+    return _batch_of(request.encoded) if has_register else batch
+
+
+def _transfer_violation(event: Transfer) -> str:
+    if _OF_PAY.match(event.id):
+        return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
+    if event.id.startswith(MARK_PREFIX):
+        return f"ids like {event.id!r} are reserved for the nodes: begin yours with a name of your own"
+    if event.flags & _IMPORTED_HOLD == _IMPORTED_HOLD:
+        return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"
+    return ""
+
+
+def _overdraft_violation(accounts: Iterable[Account]) -> str:
+    for account in accounts:
+        if not account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS or account.overdraft_limit:
+            return (
+                f"{account.id!r} could be overdrawn. Open it with the flag DEBITS_MUST_NOT_EXCEED_CREDITS "
+                "(--no-overdraft) and no overdraft limit; a controller can set one"
+            )
+    return ""
+
+
+class TransferVisibility:
+    """Works out what the transfers of one request affect, and which results a limited caller may see.
+
+    `known` holds the existing transfers whose ids occur in the request, either as an id or as a target id.
+    """
+
+    def __init__(self, prefix: str, events: Sequence[Transfer], known: Mapping[str, TransferRecord]) -> None:
+        self._prefix, self._events, self._known = prefix, events, known
+        # Only new events are checked. An event whose id exists is a retry: it changes nothing, and must get its result.
+        self._new = [event for event in events if event.id not in known]
+
+    def targets(self) -> list[tuple[Transfer, TransferRecord]]:
+        """Return (event, target) for each new event that settles an open hold or reverses a payment.
+
+        Only targets that the caller may see are included.
+        """
+        named = ((event, self._known[event.target_id]) for event in self._new if self._is_visible(event.target_id))
+        return [
+            (event, target)
+            for event, target in named
+            if (target.pending_status == "pending" if event.flags & _SETTLING else not target.pending_status)
+        ]
+
+    def credited_in_trial(self) -> list[str]:
+        """Return the other callers' accounts that this request credits reversibly, by a hold or a linked transfer."""
+        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
+        credited = [event.credit_account for event in trials]
+        # Add the accounts that linked reversals would credit: those that the original transfers debited.
+        credited += [
+            target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
+        ]
+        return [name for name in credited if not is_in_prefix(name, self._prefix)]
+
+    @staticmethod
+    def complaint_about_credits(accounts: Iterable[tuple[str, int]]) -> str:
+        """Return an error message if one of these accounts must not get a reversible credit, else "".
+
+        Each account is given as its id and its flags.
+
+        That applies to an account whose credits must not exceed its debits. A caller could find out its balance for
+        free, by trying credits and undoing them.
+        """
+        for account_id, flags in accounts:
+            if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+                return f"pay {account_id!r} without PENDING, and not in a chain or as the last transfer of one"
+        return ""
+
+    def _is_visible(self, transfer_id: str) -> bool:
+        return transfer_id in self._known and is_visible_to(self._known[transfer_id], self._prefix)

@@ -1,0 +1,74 @@
+"""Handles the three create operations: checks the rights that need no disk, and submits the write (admission.py).
+
+A limited caller's write is submitted with that caller's prefix, so that scope_check.py checks it.
+"""
+
+from raftpay.errors import ProtocolError
+from raftpay.replica.losses import losses_of
+from raftpay.replica.replica import ReplicatedLedger
+from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.rpc.callers import may_backdate, may_force, with_current_rights
+from raftpay.server.rpc.calls import FORBIDDEN, Call
+from raftpay.server.writes.group_commit import GroupCommit
+from raftpay.server.writes.requests import CheckedRequest
+from raftpay.server.writes.write_replies import ReceiptCall
+
+
+class CreateOperations:
+    """Implements the operations create_accounts, create_transfers and create_transactions."""
+
+    def __init__(self, replica: ReplicatedLedger, group_commit: GroupCommit, reads: LinearizableReads) -> None:
+        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
+        self._group_commit, self._reads = group_commit, reads
+
+    def create_accounts(self, call: Call, request: CheckedRequest) -> None:
+        if not (request.is_dated and self._refuses_dates(call)):
+            self._group_commit.submit(call, request)
+
+    def _check_loss_is_open(self) -> None:
+        if not any(loss.is_open for loss in losses_of(self._machine.epoch, self._ledger.settings)):
+            raise ProtocolError(
+                "repeats are accepted only while a loss is open, and this ledger has none. Nothing was written. Send "
+                "it as an ordinary request with the same id, whose refusal is final"
+            )
+
+    def create_transfers(self, call: Call, request: CheckedRequest) -> None:
+        if not self._refuses(call, request):
+            self._submit(call, request)
+
+    def create_transactions(self, call: Call, request: CheckedRequest) -> None:
+        if not self._refuses(call, request):
+            self._submit(ReceiptCall(call, request, self._ledger, self._reads), request)
+
+    def _submit(self, call: Call, request: CheckedRequest) -> None:
+        access = self._ledger.access
+        is_screened = request.doubtful == [] and self._raft.is_ready
+        prefix = with_current_rights(call.caller, access).accounts if access and not is_screened else ""
+        self._group_commit.submit(call, request, prefix=prefix)
+
+    def _refuses(self, call: Call, request: CheckedRequest) -> bool:
+        if request.is_repeat:
+            self._check_loss_is_open()
+        return (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call))
+
+    def _refuses_force(self, call: Call) -> bool:
+        if not may_force(call.caller, self._ledger.access):
+            call.refuse(
+                FORBIDDEN,
+                f"{call.caller.name} may not send FORCED transfers: that requires a token from "
+                "`raftpay access add NAME --role payer --with force`",
+            )
+        return not call.is_open
+
+    def _refuses_dates(self, call: Call) -> bool:
+        """Refuse the call if its caller lacks the right to send value dates, and return whether it was refused.
+
+        Even today's date is refused. Otherwise a request could succeed, and its retry be forbidden after midnight.
+        """
+        if not may_backdate(call.caller, self._ledger.access):
+            call.refuse(
+                FORBIDDEN,
+                f"{call.caller.name} lacks the right to back-date, so it may not send a value date or an import. "
+                "Leave out value_date and IMPORTED to book for today",
+            )
+        return not call.is_open

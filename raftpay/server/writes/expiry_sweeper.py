@@ -1,0 +1,82 @@
+"""Proposes an empty command, called a sweep, when a hold is due to expire and no client is writing.
+
+The ledger has no clock: holds expire when a command with a later time is applied (ledger/ledger.py). Nodes also compare
+their ledger digests after commands, so an idle leader sweeps every few seconds even if no hold is due.
+"""
+
+import asyncio
+from typing import Final
+
+from raftpay.replica.replica import ReplicatedLedger
+from raftpay.server.writes.proposer import CommandProposer
+
+# The longest that the timer runs. The due time is then computed again, in case the wall clock was set meanwhile.
+_TIMER_S_MAX: Final = 30.0
+# The shortest that the timer runs. It can fire just before the ledger's due time, and must not cause a busy loop.
+_TIMER_S_MIN: Final = 0.005
+# How long to wait before trying again when a sweep could not be proposed, for example on a full disk.
+_RETRY_S: Final = 0.25
+# How long to wait for a new leader to become ready, which happens as soon as its first entry is committed.
+_READY_S: Final = 0.05
+# An idle leader proposes an empty command this long after the last command.
+_IDLE_INTERVAL_NS: Final = 10 * 10**9
+# With a synchronous backup, empty commands come more often, so that a standby can detect a dead primary sooner.
+_SYNCHRONOUS_INTERVAL_NS: Final = 2 * 10**9
+# Empty commands make the nodes compare ledger digests. They come this often while no majority agrees on a digest,
+# because no client is answered until one does.
+_DISPUTED_INTERVAL_NS: Final = 10**9
+
+
+class ExpirySweeper:
+    """Makes an idle leader propose an empty command (a sweep) whenever a hold is due to expire."""
+
+    def __init__(self, replica: ReplicatedLedger, proposer: CommandProposer) -> None:
+        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
+        self._proposer = proposer
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        # The ledger time for which the timer was set. The timer can fire earlier, but not later.
+        self._due_ns = 0
+        self._is_closed = False
+
+    def schedule(self) -> None:
+        """On a leader, propose an empty command if one is due, or else set a timer for when it will be.
+
+        Do nothing while a command is in flight, because every command expires the holds that are due.
+        """
+        if self._is_closed or self._proposer.in_flight:
+            return
+        is_disputed = bool(self._raft.dispute)
+        idle_ns = _SYNCHRONOUS_INTERVAL_NS if self._machine.synchronous_term else _IDLE_INTERVAL_NS
+        next_sample = self._ledger.time + (_DISPUTED_INTERVAL_NS if is_disputed else idle_ns)
+        due_ns = min(self._ledger.next_expiry or next_sample, next_sample)
+        if self._timer is not None and self._due_ns <= due_ns:
+            # Keep the timer, although it will fire too early. That is cheaper than setting it again after each command.
+            return
+        if self._raft.role != "leader" or not self._machine.epoch.is_open:
+            return
+        if not self._raft.is_ready and not is_disputed:
+            self._set_timer(_READY_S, due_ns=0)
+        elif self._ledger.account_count:
+            wait_s = self._proposer.time.wait_s(due_ns)
+            if wait_s > 0:
+                self._set_timer(min(max(wait_s, _TIMER_S_MIN), _TIMER_S_MAX), due_ns)
+            elif not self._proposer.propose([]):
+                self._set_timer(_RETRY_S, due_ns)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.cancel()
+
+    def _set_timer(self, wait_s: float, due_ns: int) -> None:
+        self.cancel()
+        self._due_ns, self._timer = due_ns, self._loop.call_later(wait_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.schedule()

@@ -1,0 +1,386 @@
+"""Group commit: the requests that arrive while commands are in flight become the next command together.
+
+A write first passes the stages of admission.py. It then waits in one queue that all connections share (write_queue.py),
+and this module decides when it leaves. In this order:
+
+1. Room: the queue refuses a write that does not fit, and one that has waited for `request_timeout_s`.
+2. Throttle: the expensive writes of some callers stay in the queue for now (`WriteThrottle`).
+3. The log must have room for another command. It must have none in flight if the history gate has to check again.
+4. Pause: while sealing is behind, only a few small writes go.
+5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
+6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
+
+proposer.py then puts the batch into the log and distributes its results. Throughout, the writes of a connection keep
+their order, and only a write that was proposed can end with an unknown outcome.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
+from raftpay.errors import ClockError, LedgerClosedError, NotLeaderError
+from raftpay.ledger import AuditEvent
+from raftpay.replica.replica import Replica
+from raftpay.server.lifecycle import Lifecycle
+from raftpay.server.payment_priority import PaymentPriority
+from raftpay.server.protection import HostPort
+from raftpay.server.rpc.calls import (
+    DISK_FULL,
+    OVERLOADED,
+    UNAVAILABLE,
+    UNKNOWN,
+    UNSUPPORTED,
+    WRITE_LACKS_HISTORY,
+    Call,
+    RefusalSender,
+)
+from raftpay.server.writes.admission import LEADER_CHANGED, Admission
+from raftpay.server.writes.expiry_sweeper import ExpirySweeper
+from raftpay.server.writes.proposer import CommandProposer
+from raftpay.server.writes.requests import CheckedRequest, with_caller
+from raftpay.server.writes.write_queue import QueuedWrite, WriteQueue, WriteThrottle
+
+# A request counts as small if this many requests of its size fit into one command.
+SMALL_PER_COMMAND: Final = 8
+# At most this many commands of small requests go ahead of a waiting large request, so that it cannot starve.
+OVERTAKING_MAX: Final = 8
+# The check for timed-out requests runs at most this often, so that one check handles many requests.
+_DEADLINE_INTERVAL_S: Final = 0.02
+# While WriteThrottle holds back requests, they are checked again at this interval.
+_THROTTLE_INTERVAL_S: Final = 0.02
+
+STOPPING: Final = "this node is stopping; nothing was written, use another one"
+OUT_OF_TURN: Final = (
+    "the request that this one is to follow has failed, or was not the last write of this connection. Nothing was "
+    "written: send it without `after` once that one has its results"
+)
+TOO_EARLY: Final = (
+    "{} cannot be used until every member of the cluster has command version {}, and one still has {}. Nothing was "
+    "written: upgrade all nodes (`raftpay status` shows their releases), finish a pinned upgrade with `raftpay upgrade "
+    "finish`, then send it again"
+)
+TARGET_ENDED: Final = (
+    "a transfer that this request targets has just changed, and this node may lack its history. Nothing was written: "
+    "send it again, with the same ids"
+)
+NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by themselves once space is freed"
+
+
+class WriteDeadlines:
+    """Refuses the writes that have waited for longer than `timeout_s`, whether in the queue or in the log.
+
+    `extra_s` returns the time by which a slow synchronous backup postpones every deadline at present.
+    """
+
+    def __init__(
+        self,
+        queue: WriteQueue,
+        proposer: CommandProposer,
+        timeout_s: float,
+        extra_s: Callable[[], float],
+        on_checked: Callable[[], None],
+    ) -> None:
+        self._extra_s = extra_s
+        self._queue, self._proposer, self._timeout_s, self._on_checked = queue, proposer, timeout_s, on_checked
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, write: QueuedWrite) -> None:
+        write.deadline = self._loop.time() + self._timeout_s
+        if self._timer is None:
+            self._timer = self._loop.call_at(write.deadline, self._refuse_overdue)
+
+    @property
+    def has_overdue_command(self) -> bool:
+        now = self._loop.time()
+        return any(
+            batch and batch[0].deadline < now and batch[0].deadline + self._extra_s() < now
+            for batch in self._proposer.in_flight.values()
+        )
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _refuse_overdue(self) -> None:
+        self._timer = None
+        extra_s = self._extra_s()
+        now = self._loop.time() - extra_s
+        limit = f"{self._timeout_s} s (request_timeout_s)"
+        deadlines: list[float] = []
+        for write in self._proposer.unanswered_writes():
+            if write.deadline > now:
+                deadlines.append(write.deadline)
+            else:
+                write.call.refuse(UNKNOWN, f"in the log, but not committed within {limit}; it may still be")
+        for write in self._queue.take_due(now):
+            write.call.refuse(UNAVAILABLE, f"waited {limit} for its place in the log; nothing was written")
+        if (next_deadline := self._queue.next_deadline) is not None:
+            deadlines.append(next_deadline)
+        if deadlines:
+            # Look again within `timeout_s` in any case, because the target may speed up.
+            due_s = max(min(deadlines), now + _DEADLINE_INTERVAL_S) + extra_s
+            self._timer = self._loop.call_at(min(due_s, self._loop.time() + self._timeout_s), self._refuse_overdue)
+        self._on_checked()
+
+
+class GroupCommit:
+    """Queues the writes of all clients, and forms batches of them whenever the log has room for another command."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replica: Replica,
+        refusals: RefusalSender,
+        lifecycle: Lifecycle,
+        host: HostPort,
+        *,
+        priority: PaymentPriority,
+    ) -> None:
+        self._events_max, self._limits = config.commit.command_events_max, config.limits
+        self._raft, self._machine, self._lifecycle = replica.raft, replica.machine, lifecycle
+        self._loop = asyncio.get_running_loop()
+        self._queue = WriteQueue(
+            size_bytes_max=config.limits.queue_bytes_max,
+            small_events_max=self._events_max // SMALL_PER_COMMAND,
+            requests_max=config.limits.queue_requests_max,
+        )
+        self.proposer = CommandProposer(config, replica, lifecycle, refusals, self._on_finished)
+        self.sweeper = ExpirySweeper(replica, self.proposer)
+        self.deadlines = WriteDeadlines(
+            self._queue,
+            self.proposer,
+            config.limits.request_timeout_s,
+            lifecycle.mode.extra_timeout_s,
+            self._tell_drained,
+        )
+        self.pacing = WriteThrottle(replica.ledger, priority, self._queue.small_events_max, host.memory_free_bytes)
+        self._throttle_timer: asyncio.TimerHandle | None = None
+        # Writes are paused while the archiving of history catches up. This timer ends the pause.
+        self._pause_timer: asyncio.TimerHandle | None = None
+        # How many more events of small requests are let through during the current pause of writes.
+        self._pause_events = 0
+        # How many commands of small requests have overtaken a waiting large request in a row.
+        self._overtaking_count = 0
+        self._is_flush_due = False
+        # True if a single client seems to be writing. Its next request is proposed at once, without waiting for others.
+        self._is_lone_caller = False
+        self._is_closed = False
+        self._drained: asyncio.Future[None] | None = None
+        self._priority = priority
+        self._admission = Admission(config, replica, priority, self._queue.small_events_max, self._enqueue)
+        self._history_gate = self._admission.history_gate
+        self._raft.on_role_change.append(self._on_role_change)
+        replica.sealer.on_behind.append(self._pause)
+
+    @property
+    def refusal(self) -> str:
+        """Return why this leader of an open ledger cannot take payments and what to do, or "" if nothing is wrong."""
+        if not self._raft.is_ready or not self._machine.epoch.is_open:
+            # A new leader does not become ready while the synchronous backup holds its first entry back.
+            return self._lifecycle.mode.refusal
+        if cause := self._lifecycle.outage_cause():
+            return cause
+        if reason := self._raft.full_disk_reason:
+            return f"{reason}. Free some space, and payments resume by themselves"
+        if self.deadlines.has_overdue_command:
+            return "a majority does not store what it is sent. Look at the logs and disks of the nodes that lag"
+        try:
+            self._raft.time_ns()
+        except ClockError as error:
+            return str(error)
+        return ""
+
+    # ---- incoming requests ------------------------------------------------------------------------------------------
+
+    def check_writable(self) -> None:
+        """Raise NotLeaderError or LedgerClosedError unless this node takes writes. Call it before decoding."""
+        # Skip the check if requests are queued: they just passed it, and it is repeated before anything is proposed.
+        if not self._queue.event_count:
+            self._lifecycle.check_writable()
+
+    def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False, prefix: str = "") -> None:
+        """Take a validated write. Its call is later refused, or answered with [timestamp, results].
+
+        With `is_single`, which is for an operator's action, the answer is [timestamp, result]. With `prefix`, the write
+        is first checked for a caller that is limited to those accounts.
+        """
+        if self._is_closed:
+            call.refuse(UNAVAILABLE, STOPPING)
+            return
+        self._priority.note_write(call, is_small=request.weight <= self._queue.small_events_max)
+        self._admission.submit(QueuedWrite(call, request, is_single=is_single, prefix=prefix))
+
+    def _enqueue(self, write: QueuedWrite) -> None:
+        assert not self._is_closed, "`close` refuses the writes that have not reached the queue"
+        call, limits = write.call, self._limits
+        write.request = with_caller(write.request, call.caller.recorded_name)
+        if not self._queue.has_room(call, write.request):
+            call.refuse(
+                OVERLOADED,
+                f"{len(self._queue)} requests of {self._queue.size_bytes} bytes wait already (limits "
+                f"queue_requests_max = {limits.queue_requests_max}, queue_bytes_max = {limits.queue_bytes_max}); "
+                "try again later",
+            )
+            return
+        self.deadlines.start(write)
+        self._queue.add(write)
+        if self._is_flush_due:
+            return
+        if self._is_lone_caller and not self.proposer.in_flight and not call.connection.sent_several:
+            self._flush()
+        elif self.proposer.has_room():
+            self.flush_soon()
+
+    def record(self, event: AuditEvent) -> None:
+        """Try to append an audit event that no client requested. Read the ledger later to see if it worked."""
+        with suppress(NotLeaderError, LedgerClosedError):
+            self._lifecycle.check_writable()
+            if not self._is_closed and not self._raft.full_disk_reason:
+                self.proposer.propose_audit_events([event])
+
+    def refuse_queued(self, error: Exception) -> None:
+        """Refuse the writes that are not in the log yet."""
+        self.proposer.refuse(self._queue.take_all(), error)
+
+    # ---- forming batches --------------------------------------------------------------------------------------------
+
+    def flush_soon(self) -> None:
+        """Propose the waiting requests after this iteration of the event loop, so that later arrivals can join them."""
+        self._is_flush_due = True
+        self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        try:
+            if self._queue.event_count:
+                self._propose_waiting()
+        except (NotLeaderError, LedgerClosedError) as error:
+            self.refuse_queued(error)
+        if not self.proposer.in_flight:
+            self.sweeper.schedule()
+            if self._is_closed:
+                self._tell_drained()
+
+    def _propose_waiting(self) -> None:
+        """Propose batches until the limit on commands in flight is reached. Raises like `check_writable`."""
+        queue = self._queue
+        queue.held = self.pacing.held(queue)
+        if queue.held and self._throttle_timer is None:
+            self._throttle_timer = self._loop.call_later(_THROTTLE_INTERVAL_S, self._on_throttle_timer)
+        while queue.has_due and self.proposer.has_room():
+            if self.proposer.in_flight and self._history_gate.needs_second_check(queue):
+                return
+            if self._pause_timer is not None:
+                if self._pause_events:
+                    taken = self._propose_next(queue.take_small, self._pause_events)
+                    self._pause_events -= sum(write.request.weight for write in taken)
+                return
+            may_overtake = self._overtaking_count < OVERTAKING_MAX and queue.has_large
+            if may_overtake and self._propose_next(queue.take_small, self._events_max):
+                self._overtaking_count += 1
+            else:
+                self._overtaking_count = 0
+                self._propose_next(queue.take_batch, self._events_max)
+
+    def _propose_next(self, take: Callable[[int, int], list[QueuedWrite]], events_max: int) -> list[QueuedWrite]:
+        """Propose the requests that `take` removes from the queue, and return those that were not refused."""
+        self._lifecycle.check_writable()
+        version = self.proposer.version
+        full_disk_reason = self.proposer.full_disk_reason()
+        batch = []
+        for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
+            assert write.call.is_open, "a write that has its answer must not reach the log"
+            if not self._try_refuse(write, version, full_disk_reason):
+                batch.append(write)
+        if batch:
+            self.proposer.propose(batch, version=version)
+        return batch
+
+    def _try_refuse(self, write: QueuedWrite, version: int, full_disk_reason: str) -> bool:
+        """Refuse a write that has left the queue if it must not be logged now. Return whether it was refused."""
+        call, request = write.call, write.request
+        if request.version > version:
+            call.refuse(UNSUPPORTED, TOO_EARLY.format(request.feature, request.version, version))
+        elif full_disk_reason and not request.is_urgent:
+            call.refuse(DISK_FULL, NO_ROOM.format(full_disk_reason))
+        elif request.heavy_kib and (why := self.pacing.complaint(request.heavy_kib)):
+            call.refuse(OVERLOADED, why)
+        elif request.after is not None and not write.may_follow:
+            call.refuse(UNAVAILABLE, OUT_OF_TURN)
+        elif write.targets_at_hand and not self._history_gate.passes_second_check(write):
+            call.refuse(WRITE_LACKS_HISTORY, TARGET_ENDED)
+        else:
+            return False
+        return True
+
+    def _on_finished(self, batch: list[QueuedWrite], is_applied: bool) -> None:
+        if is_applied and batch:
+            now_s = self._loop.time()
+            took_s = now_s - self.proposer.last_proposed_s - self._raft.round_trip_us / 1e6
+            self.pacing.ended(batch, took_s)
+            self._raft.health.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
+        self._is_lone_caller = len(batch) == 1 and not self.proposer.in_flight and not self._queue.event_count
+        if not self._is_flush_due:
+            self.flush_soon()
+
+    def _on_role_change(self, _role: str) -> None:
+        self.sweeper.cancel()
+        self._admission.refuse_all(LEADER_CHANGED)
+        self._flush()
+
+    def _on_throttle_timer(self) -> None:
+        self._throttle_timer = None
+        self._flush()
+
+    def _pause(self, seconds: float) -> None:
+        """Keep all but a few small requests in the queue for this long, so that archiving the history can catch up."""
+        if self._pause_timer is None and self._raft.is_ready:
+            self._pause_events = self._queue.small_events_max
+            self._pause_timer = self._loop.call_later(seconds, self._resume)
+
+    def _resume(self) -> None:
+        self._pause_timer = None
+        self._flush()
+
+    # ---- stopping ---------------------------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Refuse new requests from now on. Requests that were already accepted are still processed."""
+        self._is_closed = True
+        self._admission.refuse_all(STOPPING)
+        self.sweeper.close()
+
+    async def drain(self, timeout_s: float) -> bool:
+        """Wait, after `close`, until all accepted requests are finished. Return False if the timeout came first."""
+        self._drained = self._loop.create_future()
+        self._tell_drained()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._drained
+        except TimeoutError:
+            return False
+        return True
+
+    def abandon(self) -> None:
+        """Cancel all timers, and refuse every call that has no answer yet."""
+        self.sweeper.cancel()
+        self.deadlines.cancel()
+        self._admission.refuse_all(STOPPING)
+        for timer in (self._pause_timer, self._throttle_timer):
+            if timer is not None:
+                timer.cancel()
+        for write in self._queue.take_all():
+            write.call.refuse(UNAVAILABLE, STOPPING)
+        for write in self.proposer.unanswered_writes():
+            write.call.refuse(UNKNOWN, "the node stopped before it was known to be committed")
+
+    def _tell_drained(self) -> None:
+        if self._drained is None or self._drained.done() or self._queue:
+            return
+        # Draining is over when no command is in flight, or when those left wait for the synchronous backup (possibly
+        # forever) and no client waits for them.
+        if not self.proposer.in_flight or (self._raft.gate.is_holding and not any(self.proposer.unanswered_writes())):
+            self._drained.set_result(None)

@@ -1,0 +1,40 @@
+"""The stage (admission.py) that keeps a leader which lacks history from logging a write that it could not apply.
+
+Entries are applied in order, so one that waited for a segment would stall every payment behind it. Instead, each write
+first reads what applying it would read (`Ledger.rehearse`). Most need nothing. Any other is refused as not executed,
+and keeps its ids. The client sends it again, and its segments are fetched first meanwhile.
+
+A rehearsal stays true, with one exception. The capture of an old hold needs no history while the hold is open, but it
+does once an earlier entry has ended the hold. So a write with such a target is checked again just before it is logged,
+when all earlier commands have been applied.
+"""
+
+from collections.abc import Iterable
+
+from raftpay.history.archive import Archive
+from raftpay.ledger import Ledger
+from raftpay.ledger.command_codec import decode_command
+from raftpay.ledger.slices import Slices
+from raftpay.server.writes.write_queue import QueuedWrite
+
+
+class HistoryGate:
+    def __init__(self, ledger: Ledger, archive: Archive) -> None:
+        self._archive = archive
+        self._ledger = ledger
+
+    def try_pass(self, write: QueuedWrite) -> bool:
+        return not self._archive.is_partial
+
+    def check(self, write: QueuedWrite) -> Slices[None]:
+        """Raise HistoryMissingError if the write needs history that this node lacks."""
+        command = decode_command(write.command_alone())
+        write.targets_at_hand = self._ledger.targets_at_hand(command)
+        yield from self._ledger.rehearse(command)
+
+    def needs_second_check(self, writes: Iterable[QueuedWrite]) -> bool:
+        """Return whether one of the writes must not be logged while a command is in flight."""
+        return self._archive.is_partial and any(write.targets_at_hand for write in writes)
+
+    def passes_second_check(self, write: QueuedWrite) -> bool:
+        return not self._archive.is_partial or all(map(self._ledger.is_at_hand, write.targets_at_hand))

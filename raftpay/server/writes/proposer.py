@@ -1,0 +1,208 @@
+"""Puts commands into the Raft log, and hands each request its result once the command is applied.
+
+The leader gives each command its time and its command version here. group_commit.py decides which requests share a
+command. This module knows neither sockets nor the meaning of requests.
+"""
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from raftpay.config import ClusterConfig
+from raftpay.errors import ClockError, DiskFullError, LeadershipLostError, NotLeaderError
+from raftpay.ledger import AuditEvent, CreateTransferResult, Results
+from raftpay.ledger.records import TransactionResults
+from raftpay.ledger.types import CALLERS_VERSION
+from raftpay.log import log_line
+from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
+from raftpay.replica.replica import ReplicatedLedger
+from raftpay.server.lifecycle import Lifecycle
+from raftpay.server.rpc.calls import CallProxy, RefusalSender
+from raftpay.server.writes.command_time import CommandTime
+from raftpay.server.writes.requests import build_command, check_single_request
+from raftpay.server.writes.write_queue import QueuedWrite
+
+logger = logging.getLogger("raftpay.node")
+
+_request_of: Final = attrgetter("request")
+_event_count_of: Final = attrgetter("request.event_count")
+
+# The command version of 0.3.0, the oldest release that can be a peer (raft/transport.py).
+VERSION_MIN: Final = CALLERS_VERSION
+# On a slow link, one extra command is allowed in flight for every 10 ms of network round trip.
+ROUND_TRIP_STEP_US: Final = 10_000
+# With a synchronous backup at least this many commands may be in flight, because each waits for the backup target.
+_SYNCHRONOUS_IN_FLIGHT_MAX: Final = 4
+
+
+class CommandProposer:
+    """Proposes commands to Raft, and tracks each until it is applied or has failed.
+
+    `on_finished` is called after the requests of a command have been answered or refused. Its second argument says
+    whether the command was applied.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replica: ReplicatedLedger,
+        lifecycle: Lifecycle,
+        refusals: RefusalSender,
+        on_finished: Callable[[list[QueuedWrite], bool], None],
+    ) -> None:
+        self._in_flight_max = config.commit.commands_in_flight_max
+        self._raft, self._ledger, self._machine = replica.raft, replica.ledger, replica.machine
+        self._lifecycle, self._refusals, self._on_finished = lifecycle, refusals, on_finished
+        self._loop = asyncio.get_running_loop()
+        self.time = CommandTime(self._ledger, self._raft.time_ns, self._loop.time)
+        # The requests of each command in flight, by a running number. A command that only expires holds has none.
+        self.in_flight: dict[int, list[QueuedWrite]] = {}
+        self._proposed_count = 0
+        # The event loop's time at which the latest command was proposed.
+        self.last_proposed_s = 0.0
+        # True while writes are refused for a full disk. Only changes of this flag are logged, not each refusal.
+        self._is_disk_full = False
+        # The number of events that were answered since the node started.
+        self.answered_count = 0
+        # The number of declined transfers by result, since the sampler last cleared this counter.
+        self.declined: Counter[str] = Counter()
+
+    @property
+    def version(self) -> int:
+        """Return the command version for new commands: the newest that every member can apply.
+
+        It is never below the ledger's minimum version. A member that is too old for that version stops with an error.
+        Nor is it below VERSION_MIN, because a member that is listed with less is refused until it has been upgraded.
+        """
+        agreed = min(self._raft.options.command_version, self._raft.command_version)
+        return max(VERSION_MIN, self._ledger.version_min, agreed)
+
+    def has_room(self) -> bool:
+        """Return whether another command may be in flight. A slow link allows more, to keep the link busy."""
+        excess = len(self.in_flight) + 1 - self._in_flight_max
+        if excess <= 0 or excess * ROUND_TRIP_STEP_US <= self._raft.distance_us:
+            return True
+        return self._machine.synchronous_term > 0 and len(self.in_flight) < _SYNCHRONOUS_IN_FLIGHT_MAX
+
+    def unanswered_writes(self) -> Iterator[QueuedWrite]:
+        return (write for batch in self.in_flight.values() for write in batch if write.call.is_open)
+
+    def now_ns(self) -> int:
+        """Return the timestamp that a command would get now, or an estimate if this node cannot propose commands."""
+        if self._raft.is_ready:
+            with suppress(ClockError):
+                return self.time.now()
+        return max(self._ledger.time, self._raft.agreed_ns or self._raft.wall_ns())
+
+    def full_disk_reason(self) -> str:
+        """Return a phrase that names the full disks, or "". If another node could take writes, ask it to lead."""
+        if reason := self._raft.full_disk_reason:
+            self._raft.cannot_serve(reason)
+            if not self._is_disk_full:
+                log_line(logger, logging.WARNING, "disk full, writes are refused until there is room", error=reason)
+        elif self._is_disk_full:
+            log_line(logger, logging.INFO, "the disk has room again, writes are taken")
+        self._is_disk_full = bool(reason)
+        return reason
+
+    def propose(self, batch: list[QueuedWrite], new_epoch: Epoch | None = None, *, version: int = 0) -> bool:
+        """Propose one command for these requests, or refuse them all. Return whether the command was proposed.
+
+        If `new_epoch` is given, the command also switches the ledger to it. `version` defaults to `self.version`.
+        """
+        # Skip an empty command on a full disk, unless the members need it to compare their differing ledgers again.
+        if not batch and new_epoch is None and self.full_disk_reason() and not self._raft.dispute:
+            return False
+        try:
+            # A command that repeats the current epoch only records a request, so it starts just one nanosecond later.
+            # `take` returns a time after every time in the log. This leader has applied the entries of earlier terms,
+            # and has chosen the times of its own term itself.
+            is_still = new_epoch is not None and new_epoch.is_same(self._machine.epoch)
+            time = self.time.take(sum(map(_event_count_of, batch)), is_still=is_still)
+            command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
+            self._proposed_count, self.last_proposed_s = self._proposed_count + 1, self._loop.time()
+            self._raft.propose_then(self._entry(command, new_epoch), partial(self._on_result, self._proposed_count))
+        except (NotLeaderError, DiskFullError, ClockError) as error:
+            self.refuse(batch, error)
+            return False
+        self.in_flight[self._proposed_count] = batch
+        return True
+
+    def propose_audit_events(
+        self, events: Sequence[AuditEvent], new_epoch: Epoch | None = None, *, then: Callable[[], None] | None = None
+    ) -> None:
+        """Try to append audit events that no client requested, and call `then` when the attempt has an outcome.
+
+        A failure is not reported. The caller must read the ledger, and try again if necessary.
+        """
+        requests = [check_single_request(event) for event in events]
+        with suppress(NotLeaderError, DiskFullError, ClockError):
+            if self._raft.is_ready and all(request.version <= self.version for request in requests):
+                command = build_command(self.time.take(len(events)), requests, version=self.version)
+                self._raft.propose_then(self._entry(command, new_epoch), lambda *_: then() if then else None)
+
+    def refuse(self, batch: list[QueuedWrite], error: Exception) -> None:
+        for write in batch:
+            if write.call.is_open:
+                self._refusals.refuse(write.call, error)
+
+    def _entry(self, command: bytes, new_epoch: Epoch | None) -> bytes:
+        if new_epoch is None:
+            return command
+        return encode_epoch_change(EpochChange(self._machine.epoch, new_epoch, command))
+
+    def _on_result(self, number: int, results: object, error: Exception | None) -> None:
+        """Pass a command's outcome to its requests, in the next iteration of the event loop if necessary.
+
+        This runs inside the Raft engine, which is not reentrant. Only a single plain call is answered at once, because
+        a `CallProxy` might call the engine again.
+        """
+        batch = self.in_flight.get(number, ())
+        if len(batch) == 1 and results and not isinstance(batch[0].call, CallProxy):
+            self._finish(number, results, None)
+        else:
+            self._loop.call_soon(self._finish, number, results, error)
+
+    def _finish(self, number: int, results: object, error: Exception | None) -> None:
+        batch = self.in_flight.pop(number, None)
+        if batch is None:
+            return  # Already finished: an engine that fails during a proposal reports the failure twice.
+        if error is None:
+            self._distribute(batch, results)
+        else:
+            self.refuse(batch, error)
+        self._on_finished(batch, error is None)
+
+    def _distribute(self, batch: list[QueuedWrite], results: object) -> None:
+        """Give each call the results of its own request."""
+        assert isinstance(results, list), "the machine returns a list of Results"
+        if not batch:
+            return
+        if not results:
+            self.refuse(batch, self._lifecycle.closed_error())
+            return
+        if not self._lifecycle.may_acknowledge():
+            self.refuse(batch, LeadershipLostError("it is in the log, but another cluster may have replaced this one"))
+            return
+        assert len(results) == len(batch)
+        for place, write in enumerate(batch):
+            if write.call.is_open:
+                result: Results = results[place]
+                numbers = result.results
+                if isinstance(result, TransactionResults):
+                    write.call.answer((result.timestamp, bytes(numbers), result.receipts))
+                else:
+                    write.call.answer((result.timestamp, numbers[0] if write.is_single else bytes(numbers)))
+                self.answered_count += len(numbers)
+                if any(numbers) and write.request.is_transfers:
+                    self._count_declined(numbers)
+
+    def _count_declined(self, numbers: list[int]) -> None:
+        for number, count in Counter(numbers).items():
+            if not (result := CreateTransferResult(number)).is_ok:
+                self.declined[result.wire_name] += count

@@ -1,0 +1,117 @@
+"""The stage (admission.py) that enforces `[limits] accounts_max` and `open_holds_max`, on the leader.
+
+1. The ledger knows nothing of quotas. So nodes with different files cannot diverge, and nothing stops a standby, a
+   restore or the replay of `raftpay reconcile`. A refused request is not logged, so its ids stay unused.
+2. Only new accounts and holds count. A retry, an account of `raftpay pay`, a hold that closes an account and a payment
+   that is repeated after a loss always pass.
+3. A request reserves room until it is answered. If only such reservations are in the way, the refusal is temporary.
+   A request that times out in the log gives up its room although it may still commit, so a quota can be exceeded by the
+   commands in flight.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftpay.config import LimitsConfig
+from raftpay.ledger import CreateAccounts, CreateTransactions, CreateTransfers, Ledger, Transfer, TransferFlag
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
+from raftpay.ledger.query.history import ROWS_PER_SLICE
+from raftpay.ledger.slices import Slices
+from raftpay.server.rpc.calls import OVERLOADED, QUOTA, ReleasingCall
+from raftpay.server.writes.requests import CheckedRequest
+from raftpay.server.writes.write_queue import QueuedWrite
+
+_PENDING: Final = int(TransferFlag.PENDING)
+_CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
+_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
+
+
+@dataclass(slots=True)
+class _Quota:
+    # What is counted, in the words of an error message, and the name of the setting.
+    noun: str
+    setting: str
+    limit: int
+    # The room that unanswered requests may still take.
+    reserved: int = 0
+
+    def reserve(self, write: QueuedWrite, count: int) -> None:
+        """Reserve room until the write's call is answered or refused."""
+        self.reserved += count
+        write.call = ReleasingCall(write.call, partial(self._release, count))
+
+    def _release(self, count: int) -> None:
+        self.reserved -= count
+        assert self.reserved >= 0, "room is released once"
+
+
+class Quotas:
+    """Refuses the batches of accounts, transfers and transactions that would exceed a quota."""
+
+    def __init__(self, limits: LimitsConfig, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self._accounts = _Quota("accounts", "accounts_max", limits.accounts_max)
+        self._holds = _Quota("open holds", "open_holds_max", limits.open_holds_max)
+
+    def try_pass(self, write: QueuedWrite) -> bool:
+        """Let the write pass if there is room even if each of its events is new."""
+        quota = self._quota_of(write.request)
+        if quota is None:
+            return True
+        if self._used(quota) + quota.reserved + write.request.event_count > quota.limit:
+            return False
+        quota.reserve(write, write.request.event_count)
+        return True
+
+    def check(self, write: QueuedWrite) -> Slices[None]:
+        """Count what is new in a write near a quota, which may read the disk."""
+        quota = self._quota_of(write.request)
+        assert quota is not None
+        # The first attempt of a retry may commit while its ids are looked up. They would then be counted twice, so a
+        # refusal is final only if there was no room before the lookups either.
+        used_before = self._used(quota)
+        added = yield from self._count_new(write.request)
+        used = self._used(quota)
+        if not added:
+            return
+        if min(used, used_before) + added > quota.limit:
+            write.call.refuse(
+                QUOTA,
+                f"the ledger has {used} {quota.noun}, and this request would add {added}, but at most {quota.limit} "
+                f"are allowed ([limits] {quota.setting}). Nothing was written, and no id was spent. Send it again once "
+                "there is room, or an operator has raised that limit",
+            )
+        elif used + quota.reserved + added > quota.limit:
+            write.call.refuse(OVERLOADED, f"other requests may take the last room of {quota.setting}; try again later")
+        else:
+            quota.reserve(write, added)
+
+    def _quota_of(self, request: CheckedRequest) -> _Quota | None:
+        if self._holds.limit and request.has_holds and not request.is_repeat:
+            return self._holds
+        return self._accounts if self._accounts.limit and request.is_accounts else None
+
+    def _used(self, quota: _Quota) -> int:
+        return self._ledger.account_count if quota is self._accounts else self._ledger.pending_count
+
+    def _count_new(self, request: CheckedRequest) -> Slices[int]:
+        """Return the most accounts or open holds that the request can add to the ledger."""
+        batch = _batch_of(request.encoded)
+        if isinstance(batch, CreateAccounts):
+            ids = {event.id for event in batch.events} - {FILES_ACCOUNT, RUNS_ACCOUNT}
+            return sum(not self._ledger.queries.has_account(id_) for id_ in ids)
+        # Count the holds under each id. The legs of a transaction are retried under the transaction's id.
+        holds: dict[str, int] = {}
+        for event in batch.events:
+            legs = [event] if isinstance(event, Transfer) else event.legs
+            if count := sum(leg.flags & (_PENDING | _CLOSING) == _PENDING for leg in legs):
+                holds[event.id] = max(count, holds.get(event.id, 0))
+        names = list(holds)
+        for first in range(0, len(names), ROWS_PER_SLICE):
+            yield
+            for id_ in (yield from self._ledger.queries.taken_among(names[first : first + ROWS_PER_SLICE])):
+                del holds[id_]
+        return sum(holds.values())

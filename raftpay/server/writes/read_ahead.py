@@ -1,0 +1,92 @@
+"""The stage (admission.py) that reads a large write's sealed rows before it is logged, so that payments can pass it.
+
+Entries are applied in order. Every payment behind a batch of refunds would therefore wait while the leader reads
+thousands of old rows for it. While there are payments, the leader reads those rows first, in slices, and keeps them
+until the write has its results. That changes no result, because sealed rows never change.
+
+Rows can take 64 MiB, so only one write at a time has them read. A write that names few old rows does not wait for that
+turn. One whose turn does not come in time goes on without, and its rows are read when it is applied.
+"""
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftpay.config import LimitsConfig
+from raftpay.errors import StorageError
+from raftpay.history.archive import Archive
+from raftpay.ledger import Ledger
+from raftpay.ledger.command_codec import read_command
+from raftpay.ledger.slices import DiskJob, Slices
+from raftpay.server.payment_priority import PaymentPriority
+from raftpay.server.rpc.calls import ReleasingCall
+from raftpay.server.writes.write_queue import QueuedWrite
+
+# A write reads its sealed rows when it is applied, if they are at most this fraction of a small write's events.
+_FEW_ROWS_SHARE: Final = 0.25
+# A write checks at this interval whether its turn has come.
+_TURN_INTERVAL_S: Final = 0.02
+# A write waits for its turn at most this fraction of `request_timeout_s`.
+_TURN_WAIT_SHARE: Final = 0.5
+
+
+class TurnWait(DiskJob):
+    """A write that waits for its turn yields this, to be resumed after `seconds`."""
+
+    __slots__ = ("seconds",)
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__(iter(()))
+        self.seconds = seconds
+
+
+class ReadAhead:
+    """Reads the rows of writes whose weight exceeds `small_events_max`. It refuses none."""
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        archive: Archive,
+        limits: LimitsConfig,
+        priority: PaymentPriority,
+        *,
+        small_events_max: int,
+    ) -> None:
+        self._archive = archive
+        self._ledger = ledger
+        self._timeout_s = limits.request_timeout_s
+        self._priority = priority
+        self._small_events_max = small_events_max
+        self._loop = asyncio.get_running_loop()
+        # The writes that need rows, in the order of their turns. The rows of the first are being read, or are kept.
+        self._turns: deque[QueuedWrite] = deque()
+
+    def try_pass(self, write: QueuedWrite) -> bool:
+        request = write.request
+        if request.weight <= self._small_events_max or not self._priority.has_payers or not request.is_transfers:
+            return True
+        # While history is missing, the history gate has just read the rows.
+        return self._archive.segments == 0 or self._archive.is_partial
+
+    def check(self, write: QueuedWrite) -> Slices[None]:
+        command = read_command(write.command_alone(), is_outline=True)
+        # An error must not refuse the write. It recurs when the write is applied, where the node deals with it.
+        with suppress(StorageError):
+            if (yield from self._ledger.count_sealed(command)) <= _FEW_ROWS_SHARE * self._small_events_max:
+                return
+            self._turns.append(write)
+            write.call = ReleasingCall(write.call, partial(self._end_turn, write))
+            while self._turns[0] is not write:
+                if self._loop.time() > write.arrived_s + _TURN_WAIT_SHARE * self._timeout_s:
+                    self._end_turn(write)
+                    return
+                yield TurnWait(_TURN_INTERVAL_S)
+            yield from self._ledger.read_ahead(command)
+
+    def _end_turn(self, write: QueuedWrite) -> None:
+        if write in self._turns:
+            if self._turns[0] is write:
+                self._ledger.forget_read_ahead()
+            self._turns.remove(write)

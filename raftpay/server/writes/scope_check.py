@@ -1,0 +1,109 @@
+"""The stage (admission.py) that checks a limited caller's transfers and transactions against the ledger's state.
+
+A limited caller is restricted to the accounts of one prefix. account_scope.py has the rules that need no ledger state,
+and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
+transfer (ledger/rules/permissions.py). This module checks the same beforehand, only to give a clearer error message.
+Compiled code screens a request first (`screened`), and these checks run only on what it could not pass.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.config import KIB
+from raftpay.ledger import Ledger, TransactionRecord, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger.rules.permissions import is_in_prefix, may_target
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.types import CALLERS_VERSION
+from raftpay.server.rpc.calls import FORBIDDEN
+from raftpay.server.writes.account_scope import (
+    RESERVED_WORDS,
+    TransferVisibility,
+    reversed_on_conditions,
+    scope_refusal,
+    transfers_in,
+)
+from raftpay.server.writes.ownership_marks import foreign_hold
+from raftpay.server.writes.requests import CheckedRequest
+from raftpay.server.writes.write_queue import QueuedWrite
+
+_PENDING: Final = int(TransferFlag.PENDING)
+_VOID: Final = int(TransferFlag.VOID_PENDING)
+
+
+def screened(ledger: Ledger, request: CheckedRequest, name: str) -> CheckedRequest:
+    """Return a limited caller's request with `doubtful` set, if compiled code finds it within that caller's scope."""
+    if not request.is_transfers or ledger.version_min < CALLERS_VERSION:
+        return request
+    return replace(request, doubtful=ledger.screen(request.encoded, name, RESERVED_WORDS))
+
+
+def write_violation(ledger: Ledger, request: CheckedRequest, name: str, prefix: str) -> Slices[str]:
+    """Return why the ledger's state forbids a limited caller these transfers or transactions, or "" if it does not.
+
+    It can read the disk.
+    """
+    pause = [None] if request.size_bytes > 64 * KIB and request.doubtful != [] else []
+    events = [] if request.doubtful == [] else transfers_in(request)
+    if request.doubtful:
+        events = [events[place] for place in request.doubtful]
+    yield from pause
+    ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
+    found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
+    yield from pause
+    visibility = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
+    credited = visibility.credited_in_trial()
+    yield from pause
+    if request.doubtful is None:
+        credited += yield from _refunded_in_trial(ledger, request, prefix)
+        yield from pause
+    accounts = ((id_, ledger.queries.flags_of(id_)) for id_ in dict.fromkeys(credited))
+    complaint = visibility.complaint_about_credits(accounts)
+    return complaint or (yield from _target_violation(ledger, name, visibility.targets(), prefix))
+
+
+def _refunded_in_trial(ledger: Ledger, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
+    """Return other callers' accounts that the request's conditional reversals would credit."""
+
+    def payers(record: TransactionRecord) -> list[str]:
+        return [leg.debit_account for leg in record.legs if not leg.flags & (_PENDING | _VOID)]
+
+    credited: list[str] = []
+    for ids in reversed_on_conditions(request):
+        made, undone = yield from ledger.queries.map_transactions(ids, prefix, payers)
+        credited += undone if undone and made is None else ()
+    return [name for name in credited if not is_in_prefix(name, prefix)]
+
+
+def _target_violation(
+    ledger: Ledger, name: str, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
+) -> Slices[str]:
+    access = ledger.access
+    foreign = next((target for event, target in targets if not may_target(access, name, event.flags, target)), None)
+    if foreign is not None and not foreign.flags & _PENDING:
+        return f"{foreign.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
+    if foreign is not None and foreign.flags & TransferFlag.MAKER_ONLY:
+        return f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
+    if foreign is not None and "capture" in access[name].withheld and not is_in_prefix(foreign.debit_account, prefix):
+        return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
+    hold_id = "" if foreign is None else foreign.id
+    if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
+        hold_id = yield from foreign_hold(ledger, old, prefix, access[name].token)
+    return hold_id and f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
+
+
+class ScopeCheck:
+    """Refuses the writes with a `prefix` that their callers may not make."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+
+    def try_pass(self, write: QueuedWrite) -> bool:
+        return not write.prefix
+
+    def check(self, write: QueuedWrite) -> Slices[None]:
+        call = write.call
+        complaint = yield from write_violation(self._ledger, write.request, call.caller.name, write.prefix)
+        if complaint:
+            call.refuse(FORBIDDEN, scope_refusal(call.caller.name, write.prefix, complaint))

@@ -1,0 +1,318 @@
+"""The queue of writes that wait for a place in the Raft log, and the throttle that holds back expensive ones.
+
+If all queued requests fit into the next command, they all go. Otherwise the callers share the space equally, and each
+caller's connections share its part equally (self-clocked fair queueing). Small requests can get a command of their own,
+so that a single payment does not wait for a large batch to be applied. One connection can take at most half of the
+queue, and no caller can fill it for the others.
+
+WriteThrottle slows down writes that cost much more than their size suggests:
+
+1. While much metadata waits to be sealed (archived to disk), each caller can add only a little more. A post or a
+   reversal copies the metadata of its target. So a request needs room for the most that it could store, and is charged
+   what it did store.
+2. A caller's large requests wait while it rests (payment_priority.py), if other callers are writing. After a slow
+   command, it rests about as long again.
+3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
+"""
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from math import inf
+from operator import attrgetter
+from typing import Final
+
+from msgspec import Struct
+
+from raftpay.config import KIB, MIB
+from raftpay.ledger import Ledger
+from raftpay.ledger.types import METADATA_BYTES_MAX
+from raftpay.server.payment_priority import SLOW_COMMAND_S, PaymentPriority
+from raftpay.server.rpc.calls import Call, CallerConnection
+from raftpay.server.writes.requests import CheckedRequest, build_command, with_caller
+from raftpay.wire.fair_share import FairShare
+
+_turn_of: Final = attrgetter("turn")
+
+
+class QueuedWrite(Struct, eq=False):
+    """A validated write request on its way to the log, and the call that waits for its result."""
+
+    call: Call
+    request: CheckedRequest
+    # The request times out at this time of the event loop's clock. It is set when the request joins the queue.
+    deadline: float = inf
+    # True if the reply has a single result code rather than one for each event.
+    is_single: bool = False
+    # The request's place in the fair order (its virtual finish time, in bytes). Lower values leave the queue first.
+    turn: int = 0
+    # The previous write of the same connection. The requests of a connection keep their order.
+    before: Call | None = None
+    # If this is set, the write must be checked for a caller that is limited to the accounts of this prefix.
+    prefix: str = ""
+    # When the write began to wait for a stage (admission.py), if it had to.
+    arrived_s: float = 0.0
+    # The targets that needed no history when the write passed the history gate.
+    targets_at_hand: Sequence[str] = ()
+
+    def command_alone(self) -> bytes:
+        """Return a command with only this request and an arbitrary time, to find out which rows it needs."""
+        return build_command(1, [with_caller(self.request, self.call.caller.recorded_name)])
+
+    @property
+    def may_follow(self) -> bool:
+        """Return whether the write that this one must follow (`after`) is applied or already ahead of it in the log.
+
+        Check this when the write leaves the queue. Being ahead in the log is enough, because a leader that steps down
+        refuses all writes that it has not applied.
+        """
+        before = self.before
+        return before is not None and before.message_id == self.request.after and not before.is_refused
+
+
+class _ConnectionUsage(Struct, gc=False):
+    """The totals of one connection's queued requests. `turn` is the queue position of its latest request."""
+
+    name: str
+    count: int = 0
+    size_bytes: int = 0
+    turn: int = 0
+
+
+class WriteQueue:
+    """A bounded queue of write requests that shares each log entry fairly among callers.
+
+    `event_count` is the sum of the queued requests' `weight`, which is roughly their number of events. A request is
+    large if its weight exceeds `small_events_max`. The requests in `held` are throttled, and stay in the queue for now.
+    """
+
+    def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
+        self._requests_max = requests_max
+        self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
+        self._writes: deque[QueuedWrite] = deque()
+        self._usage: dict[CallerConnection, _ConnectionUsage] = {}
+        # For each caller, how many of its connections have requests in the queue.
+        self._connection_counts: dict[str, int] = {}
+        self.held: set[QueuedWrite] = set()
+        # The virtual time of fair queueing: the highest `turn` of any request that has left the queue.
+        self._turn = 0
+        self.size_bytes = self.event_count = 0
+
+    def __len__(self) -> int:
+        return len(self._writes)
+
+    def __iter__(self) -> Iterator[QueuedWrite]:
+        return iter(self._writes)
+
+    def has_room(self, call: Call, request: CheckedRequest) -> bool:
+        """Return whether this request fits into the queue. One connection may take at most half of the space."""
+        usage = self._usage.get(call.connection)
+        needed = request.size_bytes + (0 if usage is None else usage.size_bytes)
+        if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
+            return True
+        counts, sizes, name = FairShare(), FairShare(), call.caller.name
+        for usage in self._usage.values():
+            counts.add(usage.name, usage.count)
+            sizes.add(usage.name, usage.size_bytes)
+        return counts.has_room(name, 1, self._requests_max) and sizes.has_room(name, needed, self._size_bytes_max)
+
+    def add(self, write: QueuedWrite) -> None:
+        request, connection = write.request, write.call.connection
+        assert request.weight > 0, "`event_count` must show whether the queue is empty"
+        write.before = connection.last_write
+        connection.last_write = write.call
+        usage = self._usage.get(connection)
+        if usage is None:
+            usage = self._usage[connection] = _ConnectionUsage(write.call.caller.name)
+            self._connection_counts[usage.name] = self._connection_counts.get(usage.name, 0) + 1
+        cost = max(request.size_bytes, request.heavy_kib * KIB) * self._connection_counts[usage.name]
+        usage.turn = write.turn = max(usage.turn, self._turn) + cost
+        usage.count += 1
+        usage.size_bytes += request.size_bytes
+        self.size_bytes += request.size_bytes
+        self.event_count += request.weight
+        self._writes.append(write)
+
+    @property
+    def has_due(self) -> bool:
+        return len(self._writes) > len(self.held)
+
+    @property
+    def has_large(self) -> bool:
+        small_max = self.small_events_max
+        return self.event_count > small_max and any(write.request.weight > small_max for write in self._writes)
+
+    def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
+        """Remove and return the requests for the next command, at least one.
+
+        If not all fit, only connections with large requests are served. Otherwise small requests could always take the
+        room that a full-size request needs.
+        """
+        if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
+            return self.take_all()
+        due = (write for write in self._writes if write not in self.held)
+        large = {write.call.connection for write in due if write.request.weight > self.small_events_max}
+        return self._take(events_max, size_bytes_max, large or set(self._usage), only_small=False)
+
+    def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
+        """Remove and return as many small requests as fit, except those behind a large one of the same connection."""
+        return self._take(events_max, size_bytes_max, set(self._usage), only_small=True)
+
+    def _take(
+        self, events: int, size_bytes: int, connections: set[CallerConnection], *, only_small: bool
+    ) -> list[QueuedWrite]:
+        """Remove and return requests of `connections` in fair order, up to the limits on events and bytes.
+
+        Once a request is skipped, its connection is removed from the set, so that its requests keep their order.
+        """
+        batch: list[QueuedWrite] = []
+        left: deque[QueuedWrite] = deque()
+        for write in sorted(self._writes, key=_turn_of):
+            request, connection = write.request, write.call.connection
+            fits = request.weight <= events and request.size_bytes <= size_bytes
+            # A request goes if it fits, and with `only_small` if it is small too. Otherwise the batch's first request
+            # goes even above the event limit; no single request exceeds the byte limit.
+            may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
+            if connection not in connections or not may_go or write in self.held:
+                connections.discard(connection)
+                left.append(write)
+                continue
+            batch.append(write)
+            events -= request.weight
+            size_bytes -= request.size_bytes
+            self._turn = max(self._turn, write.turn)
+            self._release(write)
+        self._writes = left
+        return batch
+
+    def take_due(self, now_s: float) -> list[QueuedWrite]:
+        """Remove and return the requests whose deadline has passed."""
+        due = [write for write in self._writes if write.deadline <= now_s]
+        if due:
+            self._writes = deque(write for write in self._writes if write.deadline > now_s)
+            for write in due:
+                self._release(write)
+        return due
+
+    def take_all(self) -> list[QueuedWrite]:
+        writes, self._writes = list(self._writes), deque()
+        self._usage.clear()
+        self._connection_counts.clear()
+        self.size_bytes = self.event_count = 0
+        return writes
+
+    @property
+    def next_deadline(self) -> float | None:
+        return min((write.deadline for write in self._writes), default=None)
+
+    def _release(self, write: QueuedWrite) -> None:
+        connection, request = write.call.connection, write.request
+        usage = self._usage[connection]
+        usage.count -= 1
+        usage.size_bytes -= request.size_bytes
+        self.size_bytes -= request.size_bytes
+        self.event_count -= request.weight
+        assert usage.count >= 0, "a write leaves the queue once"
+        if not usage.count:
+            del self._usage[connection]
+            self._connection_counts[usage.name] -= 1
+
+
+# Writes of metadata are throttled while more than this much is in memory, waiting to be archived to disk.
+UNSEALED_BYTES_MAX: Final = 48 * MIB
+# While metadata is throttled, each caller may add this much per second.
+ALLOWANCE_BYTES: Final = MIB
+# A caller counts as an active writer for this many seconds after its last write. That allows for a slow command.
+_WRITING_S: Final = 5.0
+# A request with at least _MUCH_KIB of metadata needs free memory on the leader: _RESERVE_BYTES plus _COPIES times its
+# metadata. The margin is large because a follower may still be archiving the previous request.
+_MUCH_KIB: Final = 64
+_RESERVE_BYTES: Final = 128 * MIB
+_COPIES: Final = 8
+
+
+class WriteThrottle:
+    """Decides which queued writes must wait because they store much metadata or their callers rest.
+
+    `memory_free_bytes` returns how much more memory the process can get, or None if that is unknown.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        priority: PaymentPriority,
+        small_events_max: int,
+        memory_free_bytes: Callable[[], int | None],
+    ) -> None:
+        self._ledger = ledger
+        self._priority = priority
+        self._clock = asyncio.get_running_loop().time
+        self._small_events_max = small_events_max
+        self._memory_free_bytes = memory_free_bytes
+        # The metadata bytes that each caller has added in the current second, which ends at `_renewal_s`.
+        self._spent: Counter[str] = Counter()
+        self._renewal_s = 0.0
+        # The size of the metadata in memory after the last command, or None while metadata is not throttled.
+        self._stored: int | None = None
+        # The time of each caller's last write.
+        self._wrote_s: dict[str, float] = {}
+
+    @property
+    def _is_behind(self) -> bool:
+        return len(self._ledger.boundaries) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
+
+    def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
+        """Return the requests that must stay in the queue for now, and later requests of the same connections."""
+        held, is_behind = set[QueuedWrite](), self._is_behind
+        if not is_behind and not self._priority.is_anyone_resting:
+            return held
+        now_s = self._clock()
+        writers = self._writers(now_s)
+        if now_s >= self._renewal_s:
+            self._spent, self._renewal_s = Counter(), now_s + 1
+        spent, connections = self._spent.copy(), set[CallerConnection]()
+        for write in writes:
+            name, cost = write.call.caller.name, is_behind * _metadata_bytes_max(write)
+            is_large = write.request.weight > self._small_events_max
+            is_resting = is_large and self._priority.is_resting(name) and bool(writers - {name})
+            if write.call.connection in connections or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
+                held.add(write)
+                connections.add(write.call.connection)
+            else:
+                spent[name] += cost
+        return held
+
+    def complaint(self, heavy_kib: int) -> str:
+        """Return why the leader lacks the memory for a request with this much metadata, or "" if it has enough."""
+        needed = _RESERVE_BYTES + _COPIES * heavy_kib * KIB
+        if heavy_kib < _MUCH_KIB or (free := self._memory_free_bytes()) is None or free >= needed:
+            return ""
+        return (
+            f"this request stores {heavy_kib} KiB of metadata, for which the leader needs {needed // MIB} MiB of free "
+            f"memory; it has {free // MIB}. Nothing was written: send fewer events at once, or give the nodes more"
+        )
+
+    def ended(self, batch: Sequence[QueuedWrite], took_s: float) -> None:
+        """Throttle the callers of an applied command if it stored much metadata or was slow.
+
+        `took_s` is the command's duration without the network delay.
+        """
+        now_s, ledger, before = self._clock(), self._ledger, self._stored
+        self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
+        grown = self._stored - before if before and self._stored else 0
+        for write in batch:
+            self._wrote_s[write.call.caller.name] = now_s
+            if grown > 0:
+                self._spent[write.call.caller.name] += min(grown, _metadata_bytes_max(write))
+        if took_s > SLOW_COMMAND_S and len(self._writers(now_s)) > 1:
+            self._priority.charge_command(max(batch, key=lambda write: write.request.weight).call.caller.name, took_s)
+
+    def _writers(self, now_s: float) -> Set[str]:
+        """Return the names of the callers that have written recently, and forget the others."""
+        self._wrote_s = {name: at_s for name, at_s in self._wrote_s.items() if at_s > now_s - _WRITING_S}
+        return self._wrote_s.keys()
+
+
+def _metadata_bytes_max(write: QueuedWrite) -> int:
+    request = write.request
+    return 0 if request.is_plain else (request.event_count + request.successors) * METADATA_BYTES_MAX
