@@ -2,7 +2,7 @@
 
 The node forgets its votes and its log, but that is safe. An empty directory gets a new incarnation number, by which the
 peers see that the node has started over. They do not count it for a majority until it has caught up
-(raft/membership.py).
+(raft/rules/membership.py).
 """
 
 import errno

@@ -28,8 +28,8 @@ from raftpay.history.missing import is_partial, mark_partial
 from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
+from raftpay.raft.io.snapshots import write_snapshot
 from raftpay.raft.log import MEMBERS
-from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.failed_entries import LoggedEvent
 from raftpay.replica.replay import apply_entry
 from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica

@@ -1,6 +1,6 @@
 """Implements the synchronous backup, in which the leader stores each committed entry in the target before applying it.
 
-The leader releases an entry for applying (raft/release_gate.py) when both of these are true:
+The leader releases an entry for applying (raft/rules/release_gate.py) when both of these are true:
 
 1. The target has a saved state, and every entry from that state up to this entry.
 2. A listing made after the entry was stored shows this synchronous backup's marker, and no successor cluster. A

@@ -20,7 +20,7 @@ from typing import Final, cast
 import msgspec
 
 from raftpay.local.sickness import Link, Symptoms
-from raftpay.raft.transport import PeerTransport
+from raftpay.raft.io.transport import PeerTransport
 from raftpay.server.node import Node
 from raftpay.storage import syscalls
 

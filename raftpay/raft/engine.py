@@ -16,17 +16,10 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.raft.applier import Applier, ProposalDone
-from raftpay.raft.bootstrap import Bootstrapper
-from raftpay.raft.cross_checks import CrossChecks
-from raftpay.raft.elections import Elections
 from raftpay.raft.events import RaftEventLog
-from raftpay.raft.full_disks import FullDisks
 from raftpay.raft.host import RaftHost
-from raftpay.raft.invariants import NodeInvariants
+from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.log import REGULAR, RaftLog, holds_entry
-from raftpay.raft.member_changes import MemberChanges
-from raftpay.raft.membership import Membership
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -48,13 +41,20 @@ from raftpay.raft.messages import (
 )
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.progress_watch import ProgressWatch
-from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
-from raftpay.raft.read_index import PendingReads, ReadDone
-from raftpay.raft.release_gate import ReleaseGate
-from raftpay.raft.replication import FollowerLog, Replication
-from raftpay.raft.snapshots import Snapshotter
-from raftpay.raft.spares import SparePolicy
-from raftpay.raft.timing import Clock
+from raftpay.raft.rules.applier import Applier, ProposalDone
+from raftpay.raft.rules.bootstrap import Bootstrapper
+from raftpay.raft.rules.cross_checks import CrossChecks
+from raftpay.raft.rules.elections import Elections
+from raftpay.raft.rules.full_disks import FullDisks
+from raftpay.raft.rules.invariants import NodeInvariants
+from raftpay.raft.rules.member_changes import MemberChanges
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.rules.read_index import PendingReads, ReadDone
+from raftpay.raft.rules.release_gate import ReleaseGate
+from raftpay.raft.rules.replication import FollowerLog, Replication
+from raftpay.raft.rules.spares import SparePolicy
+from raftpay.raft.rules.timing import Clock
 from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]

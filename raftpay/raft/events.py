@@ -12,7 +12,7 @@ import logging
 from typing import Final, Literal
 
 from raftpay.log import log_line
-from raftpay.raft.pysyncobj_state import RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.storage.journal import Journal
 
 logger = logging.getLogger("raftpay.raft")

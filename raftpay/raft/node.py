@@ -19,22 +19,22 @@ from raftpay.errors import (
     NotLeaderError,
 )
 from raftpay.raft import engine as raft_engine
-from raftpay.raft.applier import ProposalDone
 from raftpay.raft.configurations import Member, Members
-from raftpay.raft.driver import Driver, FsyncRunnerFactory
 from raftpay.raft.engine import Engine
-from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
-from raftpay.raft.full_disks import describe_full_disks
 from raftpay.raft.handover import Handover
 from raftpay.raft.host import BackupGate, RaftHost
+from raftpay.raft.io.driver import Driver, FsyncRunnerFactory
+from raftpay.raft.io.file_transfer import FILE_MESSAGES, FileTransfers
+from raftpay.raft.io.snapshots import Snapshotter
+from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport, version_problem
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
 from raftpay.raft.node_health import HealthMonitor, StepAsidePolicy
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.rules.applier import ProposalDone
+from raftpay.raft.rules.full_disks import describe_full_disks
+from raftpay.raft.rules.timing import Clock
 from raftpay.raft.state_machine import EntryConsumer, SnapshotOptions, SnapshotParts
-from raftpay.raft.timing import Clock
-from raftpay.raft.transport import PeerEvents, PeerNetwork, PeerTransport, version_problem
 from raftpay.storage.fsync import SyncThread
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal

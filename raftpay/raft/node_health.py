@@ -21,10 +21,10 @@ from math import ceil, inf
 from statistics import fmean, median_low
 from typing import Final
 
-from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.host import RaftHost
 from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
-from raftpay.raft.timing import Clock
+from raftpay.raft.rules.history_copies import HistoryCopies
+from raftpay.raft.rules.timing import Clock
 
 PING_EVERY_S: Final = 0.25
 PINGS_PER_SECOND: Final = 4

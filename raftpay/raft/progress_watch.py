@@ -3,10 +3,10 @@
 from typing import Final
 
 from raftpay.raft.events import RaftEventLog
-from raftpay.raft.membership import Membership
-from raftpay.raft.pysyncobj_state import LEADER, RaftState
-from raftpay.raft.replication import Replication
-from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.io.snapshots import Snapshotter
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.replication import Replication
 
 _LOOK_S: Final = 0.1
 # A follower counts as catching up if an entry is still unapplied this long after the follower learned of its commit.

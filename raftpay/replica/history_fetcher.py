@@ -21,7 +21,7 @@ from raftpay.history.archive import Archive
 from raftpay.ledger.slices import HistoryWait
 from raftpay.log import log_line
 from raftpay.protocol.status import HistoryInfo
-from raftpay.raft.file_transfer import FileTransfers
+from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.messages import FileDamaged
 from raftpay.raft.node import RaftNode
 from raftpay.storage.background import BackgroundWorker, pause

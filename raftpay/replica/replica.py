@@ -16,10 +16,10 @@ from raftpay.history.archive import Archive
 from raftpay.history.index.lookup_format import ROW_MAJOR_VERSION
 from raftpay.ledger import Ledger
 from raftpay.ledger.slices import DiskJob, HistoryWait
-from raftpay.raft.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.host import RaftHost
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.rules.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.state_machine import RETRY_S, SnapshotParts
 from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, record_failure, try_read_failure
 from raftpay.replica.history_fetcher import HistoryFetcher

@@ -31,9 +31,9 @@ from raftpay.history.chain import number_in
 from raftpay.history.verification import check_derived, check_file
 from raftpay.log import log_line
 from raftpay.protocol import ScrubInfo
-from raftpay.raft.file_transfer import entry_name, write_chunk
+from raftpay.raft.io.file_transfer import entry_name, write_chunk
+from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.node import RaftNode
-from raftpay.raft.snapshots import Snapshotter
 from raftpay.storage.atomic_files import temporary_name
 from raftpay.storage.background import BackgroundWorker, Steps, pause
 from raftpay.storage.disk import Disk

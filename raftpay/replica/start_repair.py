@@ -16,11 +16,11 @@ from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, 
 from raftpay.history.missing import is_partial
 from raftpay.history.verification import check_file
 from raftpay.log import log_line
-from raftpay.raft.file_peer import FilePeer
-from raftpay.raft.file_transfer import write_chunk
+from raftpay.raft.io.file_peer import FilePeer
+from raftpay.raft.io.file_transfer import write_chunk
+from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport
 from raftpay.raft.log import RaftLog
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.transport import PeerEvents, PeerNetwork, PeerTransport
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk

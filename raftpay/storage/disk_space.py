@@ -5,7 +5,7 @@ answer reads. The reserve is released in small pieces, because another program m
 
 1. A journal segment of ordinary size is created only while the reserve has its full size.
 2. If there is no space for such a segment, the disk counts as full. The journal then continues in small segments taken
-   from the reserve, and Raft must append only urgent entries (raft/full_disks.py).
+   from the reserve, and Raft must append only urgent entries (raft/rules/full_disks.py).
 3. The last quarter of the reserve is kept for the hard state.
 """
 

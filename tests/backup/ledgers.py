@@ -12,8 +12,8 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.ledger import Account, Transfer
 from raftpay.raft.configurations import encode_members
+from raftpay.raft.io.snapshots import write_snapshot
 from raftpay.raft.log import NO_OP
-from raftpay.raft.snapshots import write_snapshot
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.server.writes.requests import check_create_accounts, check_create_transfers
 from raftpay.storage.atomic_files import run_steps

@@ -17,9 +17,9 @@ from raftpay.admin import certificates
 from raftpay.client.ids import new_token
 from raftpay.errors import WireError
 from raftpay.protocol import NewAccess, Role
+from raftpay.raft.io.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, decode, encode
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
 from raftpay.server.rpc.callers import UNAUTHENTICATED, token_hash
 from raftpay.server.rpc.rpc_server import LOG_IN_BYTES_MAX, RpcServer
 from raftpay.wire.frames import FrameDecoder, encode_frame

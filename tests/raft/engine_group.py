@@ -18,11 +18,11 @@ from raftpay.errors import StorageError
 from raftpay.raft.configurations import Member as RaftMember
 from raftpay.raft.configurations import bootstrap_id, encode_members
 from raftpay.raft.engine import LEADER, Engine
-from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
+from raftpay.raft.io.file_transfer import FILE_MESSAGES, FileTransfers
+from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.log import RaftLog, restore_state_machine
 from raftpay.raft.messages import Message, TargetAccess
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
 from raftpay.storage.hard_state import HardStateFile

@@ -5,7 +5,7 @@ import pytest
 from raftpay.errors import MembershipError
 from raftpay.raft.configurations import new_member
 from raftpay.raft.engine import Engine
-from raftpay.raft.transport import refusal
+from raftpay.raft.io.transport import refusal
 from raftpay.storage.hard_state import HardStateFile
 from tests.raft.engine_group import Clock, Lab
 

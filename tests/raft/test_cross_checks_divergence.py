@@ -1,12 +1,12 @@
-"""How members notice that one of them has another ledger (raftpay/raft/cross_checks.py)."""
+"""How members notice that one of them has another ledger (raftpay/raft/rules/cross_checks.py)."""
 
 import pytest
 
 from raftpay.errors import DivergedLedgerError
-from raftpay.raft.cross_checks import DivergenceDetector
 from raftpay.raft.handover import Handover
 from raftpay.raft.messages import TimeoutNow
 from raftpay.raft.node_health import StepAsidePolicy
+from raftpay.raft.rules.cross_checks import DivergenceDetector
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 
 

@@ -3,10 +3,10 @@
 import pytest
 
 from raftpay.errors import NotLeaderError
-from raftpay.raft import replication
 from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import SLICE_BYTES_MAX
 from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndex, ReadIndexReply
+from raftpay.raft.rules import replication
 from raftpay_lab.sim.world.disk import SimDelays
 from tests.raft.engine_group import Clock, Lab
 

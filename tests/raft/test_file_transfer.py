@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.raft.file_transfer import TIMEOUT_S, FileTransfers, entry_name
+from raftpay.raft.io.file_transfer import TIMEOUT_S, FileTransfers, entry_name
 from raftpay.raft.messages import FileChunk, FileFetch, Message
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.storage.journal import Journal, JournalOptions

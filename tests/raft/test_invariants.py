@@ -8,7 +8,7 @@ from raftpay.raft.configurations import encode_members
 from raftpay.raft.engine import Engine
 from raftpay.raft.log import MEMBERS, NO_OP, RaftLog
 from raftpay.raft.messages import AppendReply, RequestVote, Vote
-from raftpay.raft.replication import FollowerLog, Replication
+from raftpay.raft.rules.replication import FollowerLog, Replication
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 from tests.raft.test_snapshots import leave_behind
 

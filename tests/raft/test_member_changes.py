@@ -5,8 +5,8 @@ import pytest
 from raftpay.errors import MembershipError, NotLeaderError
 from raftpay.raft.configurations import decode_members, new_member
 from raftpay.raft.engine import FOLLOWER, LEADER
+from raftpay.raft.io.transport import refusal
 from raftpay.raft.messages import AppendReply, Vote
-from raftpay.raft.transport import refusal
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 

@@ -21,7 +21,7 @@ from raftpay.errors import (
     UnreadableError,
 )
 from raftpay.raft import RaftNode, RaftOptions, handover
-from raftpay.raft.file_transfer import entry_name
+from raftpay.raft.io.file_transfer import entry_name
 from raftpay.raft.messages import FileFetch, HealthStats
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import HardStateFile

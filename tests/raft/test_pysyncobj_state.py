@@ -7,7 +7,7 @@ from pathlib import Path
 
 from pysyncobj import SyncObj, syncobj
 
-from raftpay.raft.pysyncobj_state import PYSYNCOBJ_VERSION, RaftState
+from raftpay.raft.rules.pysyncobj_state import PYSYNCOBJ_VERSION, RaftState
 
 
 def test_the_installed_pysyncobj_is_the_one_the_overrides_were_written_for() -> None:

@@ -6,9 +6,9 @@ import pytest
 from raftpay.errors import MembershipError
 from raftpay.raft import configurations as rules
 from raftpay.raft.configurations import Member, encode_members, new_member
-from raftpay.raft.history_copies import HistoryCopies
-from raftpay.raft.member_changes import MemberChanges
-from raftpay.raft.spares import SparePolicy
+from raftpay.raft.rules.history_copies import HistoryCopies
+from raftpay.raft.rules.member_changes import MemberChanges
+from raftpay.raft.rules.spares import SparePolicy
 from tests.lab.sim.mutations.operators import Around, Instead, Returns, taken_out
 from tests.raft.engine_group import Lab
 from tests.raft.test_member_changes import members, nothing, voters

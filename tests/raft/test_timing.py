@@ -5,7 +5,7 @@ import pytest
 from raftpay.raft.engine import FOLLOWER, LEADER
 from raftpay.raft.messages import Heartbeat
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import FACTOR_MAX, AdaptiveTimeouts
+from raftpay.raft.rules.timing import FACTOR_MAX, AdaptiveTimeouts
 from tests.raft.engine_group import Lab
 
 

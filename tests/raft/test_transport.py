@@ -12,7 +12,8 @@ import pytest
 from raftpay.admin.certificates import make_authorities, make_node_certificate
 from raftpay.errors import ConfigError
 from raftpay.local.ports import free_ports
-from raftpay.raft import transport
+from raftpay.raft.io import transport
+from raftpay.raft.io.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
 from raftpay.raft.messages import (
     PROTOCOL_VERSION,
     AppendEntries,
@@ -27,7 +28,6 @@ from raftpay.raft.messages import (
     encode,
 )
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls

@@ -27,7 +27,7 @@ from raftpay.ledger.types import (
     Request,
     UpdateAccount,
 )
-from raftpay.raft.snapshots import write_snapshot
+from raftpay.raft.io.snapshots import write_snapshot
 from raftpay.replica.stored import ReplicaOptions, StoredParts, StoredReplica
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk

@@ -13,8 +13,8 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.config import StandbyConfig
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.health.doctor import Doctor
-from raftpay.raft.full_disks import FullDisks
-from raftpay.raft.replication import Replication
+from raftpay.raft.rules.full_disks import FullDisks
+from raftpay.raft.rules.replication import Replication
 from raftpay_cli.root import run
 from tests.gateway.web import in_thread
 from tests.reconcile.test_report import raftpay

@@ -21,7 +21,7 @@ from raftpay.health.conditions import evidence_in
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.local.cluster import LocalCluster
 from raftpay.raft.configurations import new_member
-from raftpay.raft.member_changes import MemberChanges
+from raftpay.raft.rules.member_changes import MemberChanges
 from raftpay.server.node import HOLD_VARIABLE, Node
 from raftpay.storage.snapshots import has_summaries
 from tests.lab.sim.mutations.operators import Returns, taken_out

@@ -9,8 +9,8 @@ import pytest
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
 from raftpay.history.archive import Archive
-from raftpay.raft.file_transfer import FileTransfers
-from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.io.file_transfer import FileTransfers
+from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
 from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
 from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded

@@ -32,7 +32,7 @@ logger = logging.getLogger("raftpay.node")
 _request_of: Final = attrgetter("request")
 _event_count_of: Final = attrgetter("request.event_count")
 
-# The command version of 0.3.0, the oldest release that can be a peer (raft/transport.py).
+# The command version of 0.3.0, the oldest release that can be a peer (raft/io/transport.py).
 VERSION_MIN: Final = CALLERS_VERSION
 # On a slow link, one extra command is allowed in flight for every 10 ms of network round trip.
 ROUND_TRIP_STEP_US: Final = 10_000

@@ -11,8 +11,8 @@ from raftpay.history.archive import Archive
 from raftpay.history.index.account_index import AccountSegmentIndex
 from raftpay.history.index.key_index import KeyIndex
 from raftpay.ledger.sealed_history import SegmentRows
-from raftpay.raft.applier import ProposalDone
 from raftpay.raft.node import RaftNode
+from raftpay.raft.rules.applier import ProposalDone
 from raftpay.storage.background import Steps
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, SyncJob

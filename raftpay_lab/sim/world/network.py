@@ -1,4 +1,4 @@
-"""Simulates the network between nodes, with only the guarantees that raftpay/raft/transport.py gives over TCP.
+"""Simulates the network between nodes, with only the guarantees that raftpay/raft/io/transport.py gives over TCP.
 
 Each node dials every other node, and sends on the connection that it dialled. A connection delivers a prefix of what
 was sent, in order within each message priority. When it breaks, each side finds out at a different time, or never. Once
@@ -19,9 +19,9 @@ from itertools import combinations
 from math import log
 from typing import Final
 
+from raftpay.raft.io.transport import HELLO_TIMEOUT_S, PeerEvents, refusal
 from raftpay.raft.messages import FileChunk, Hello, Message, decode, encode, priority_of
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.transport import HELLO_TIMEOUT_S, PeerEvents, refusal
 from raftpay.wire.frames import FramePriority, Outbox
 from raftpay.wire.sockets import UNACKNOWLEDGED_MS_MAX
 from raftpay_lab.sim.trace import SimTrace

@@ -14,10 +14,10 @@ from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, 
 from raftpay.history.balance_checksums import CorruptBalanceError
 from raftpay.history.missing import is_partial
 from raftpay.lease_clock import LeaseClock
+from raftpay.raft.io.transport import PeerEvents
 from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message, Ping, Pong
 from raftpay.raft.node import RaftParts
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.transport import PeerEvents
 from raftpay.replica.epochs import advance
 from raftpay.replica.replica import RunningParts
 from raftpay.replica.start_repair import StartRepair

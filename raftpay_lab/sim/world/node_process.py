@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftpay.history.archive import Archive
 from raftpay.ledger import Command, Ledger, Results
+from raftpay.raft.io.transport import PeerEvents
 from raftpay.raft.node import RaftNode
-from raftpay.raft.transport import PeerEvents
 from raftpay.replica.replica import Replica
 from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine, ReplicaSnapshot
 from raftpay.replica.stored import StoredReplica

@@ -10,14 +10,14 @@ import pytest
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account
 from raftpay.protocol import LookupRequest, Operations, Read
-from raftpay.raft.cross_checks import DivergenceDetector
-from raftpay.raft.elections import Elections
-from raftpay.raft.file_transfer import FileTransfers
+from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import FileFetch, PreVoteReply
-from raftpay.raft.pysyncobj_state import LEADER, RaftState
-from raftpay.raft.read_index import PendingReads
-from raftpay.raft.replication import FollowerLog, Replication
+from raftpay.raft.rules.cross_checks import DivergenceDetector
+from raftpay.raft.rules.elections import Elections
+from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.read_index import PendingReads
+from raftpay.raft.rules.replication import FollowerLog, Replication
 from raftpay.server.queries.reads import LinearizableReads
 from raftpay.server.rpc.calls import Call
 from raftpay.server.writes.requests import build_command, check_create_accounts

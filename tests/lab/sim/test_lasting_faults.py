@@ -7,7 +7,7 @@ from msgspec import structs
 
 from raftpay.raft.configurations import voters
 from raftpay.raft.handover import Handover
-from raftpay.raft.membership import Membership
+from raftpay.raft.rules.membership import Membership
 from raftpay.replica.start_repair import StartRepair
 from raftpay_lab.sim.faults.lasting_faults import LastingFaults, MinorityFault
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding

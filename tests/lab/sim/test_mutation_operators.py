@@ -5,8 +5,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftpay.raft import log, replication
+from raftpay.raft import log
 from raftpay.raft.log import holds_entry
+from raftpay.raft.rules import replication
 from tests.lab.sim.mutations.operators import (
     Around,
     Given,

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from raftpay.raft.io.transport import PeerEvents
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, ReadIndex, Watermark
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.transport import PeerEvents
 from raftpay.storage.snapshots import FOLDER
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.trace import SimTrace

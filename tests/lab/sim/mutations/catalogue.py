@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftpay.raft.invariants import NodeInvariants
+from raftpay.raft.rules.invariants import NodeInvariants
 from tests.lab.sim.mutations import (
     backups,
     clients,

@@ -7,14 +7,14 @@ from typing import Final
 from pysyncobj import SyncObj
 
 from raftpay.errors import NotLeaderError
-from raftpay.raft.applier import Applier, ProposalDone
-from raftpay.raft.cross_checks import DivergenceDetector, agreed_time
-from raftpay.raft.elections import Elections
 from raftpay.raft.engine import Engine
 from raftpay.raft.log import RaftLog
-from raftpay.raft.pysyncobj_state import LEADER, RaftState
-from raftpay.raft.read_index import PendingReads
-from raftpay.raft.replication import Replication
+from raftpay.raft.rules.applier import Applier, ProposalDone
+from raftpay.raft.rules.cross_checks import DivergenceDetector, agreed_time
+from raftpay.raft.rules.elections import Elections
+from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.read_index import PendingReads
+from raftpay.raft.rules.replication import Replication
 from raftpay.server.queries.reads import LinearizableReads
 from raftpay.server.rpc.calls import Call
 from tests.lab.sim.mutations.mutant import Mutant

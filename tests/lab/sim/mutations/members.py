@@ -3,13 +3,13 @@
 from typing import Final
 from unittest.mock import ANY
 
-from raftpay.raft.bootstrap import Bootstrapper
 from raftpay.raft.configurations import Configurations
 from raftpay.raft.log import RaftLog
-from raftpay.raft.member_changes import MemberChanges
-from raftpay.raft.membership import Membership, PeerWatermarks
 from raftpay.raft.messages import Hello
-from raftpay.raft.replication import FollowerProgress, Replication
+from raftpay.raft.rules.bootstrap import Bootstrapper
+from raftpay.raft.rules.member_changes import MemberChanges
+from raftpay.raft.rules.membership import Membership, PeerWatermarks
+from raftpay.raft.rules.replication import FollowerProgress, Replication
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
 from tests.lab.sim.mutations.mutant import Mutant

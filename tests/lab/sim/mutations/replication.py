@@ -5,10 +5,10 @@ from contextlib import suppress
 from typing import Final
 
 from raftpay.errors import DiskFullError
-from raftpay.raft.elections import Elections
 from raftpay.raft.log import RaftLog
-from raftpay.raft.pysyncobj_state import LEADER
-from raftpay.raft.replication import (
+from raftpay.raft.rules.elections import Elections
+from raftpay.raft.rules.pysyncobj_state import LEADER
+from raftpay.raft.rules.replication import (
     FollowerLog,
     FollowerProgress,
     Replication,

@@ -8,11 +8,11 @@ from unittest.mock import ANY
 from crc32c import crc32c
 
 from raftpay.raft.engine import LEADER, Engine
+from raftpay.raft.io.snapshot_fetcher import SnapshotFetcher
+from raftpay.raft.io.snapshots import Compaction, Snapshotter
 from raftpay.raft.log import RaftLog, align_journal
 from raftpay.raft.messages import AppendReply, Outgoing
-from raftpay.raft.replication import Replication
-from raftpay.raft.snapshot_fetcher import SnapshotFetcher
-from raftpay.raft.snapshots import Compaction, Snapshotter
+from raftpay.raft.rules.replication import Replication
 from raftpay.storage.journal import Journal
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, _read_block
 from tests.lab.sim.mutations.mutant import Mutant

@@ -8,8 +8,8 @@ from raftpay.backup.catalog import BackupLog
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
-from raftpay.raft.pysyncobj_state import LEADER
-from raftpay.raft.release_gate import ReleaseGate
+from raftpay.raft.rules.pysyncobj_state import LEADER
+from raftpay.raft.rules.release_gate import ReleaseGate
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.world.object_store import StoreCondition
 from tests.lab.sim.mutations.mutant import Mutant

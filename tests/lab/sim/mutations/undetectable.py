@@ -35,7 +35,7 @@ UNDETECTABLE: Final = (
     UndetectableMutant(
         "S6",
         "the newest connection of a peer silences the older one",
-        "the simulated network stands in the place of raft/transport.py, and keeps its guarantee",
+        "the simulated network stands in the place of raft/io/transport.py, and keeps its guarantee",
         (f"{TRANSPORT}::test_the_newest_connection_of_a_peer_silences_the_older_one",),
     ),
     UndetectableMutant(

@@ -14,10 +14,10 @@ from raftpay.errors import DiskFullError, EngineStoppedError
 from raftpay.raft.configurations import regular_members, voters
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog
-from raftpay.raft.membership import Membership
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
-from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
-from raftpay.raft.read_index import PendingReads
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.rules.read_index import PendingReads
 
 # A learner campaigns only after it has refused this many pre-votes, so that the voters can try to get elected first.
 REFUSALS_MIN: Final = 4

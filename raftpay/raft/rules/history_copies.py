@@ -8,7 +8,7 @@ entry whose history is in question.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftpay.raft.timing import Clock
+from raftpay.raft.rules.timing import Clock
 
 # From this command version on, snapshots name summaries of their history, and so nodes may run without all of it.
 PARTIAL_HISTORY_VERSION: Final = 6

@@ -16,11 +16,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftpay.raft.configurations import Members, Replaced, intended_voters, with_replacement_begun
-from raftpay.raft.cross_checks import ClusterClock
 from raftpay.raft.host import RaftHost
-from raftpay.raft.membership import Membership
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.replication import FollowerProgress
+from raftpay.raft.rules.cross_checks import ClusterClock
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.replication import FollowerProgress
 
 # A spare must have kept up with the log for _CURRENT_S, lagging by at most _LAG_S. Both are capped at half of
 # `replace_after_s`.

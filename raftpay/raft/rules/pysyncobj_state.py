@@ -22,7 +22,7 @@ from raftpay.errors import EngineStoppedError
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import Outgoing, RequestVote, Vote
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import Clock
+from raftpay.raft.rules.timing import Clock
 
 PYSYNCOBJ_VERSION: Final = "0.3.17"
 

@@ -7,8 +7,8 @@ concern several nodes (raftpay_lab/sim/checks/invariants.py).
 
 from raftpay.raft.log import MEMBERS, RaftLog
 from raftpay.raft.messages import AppendReply, Message, RequestVote, Vote
-from raftpay.raft.pysyncobj_state import LEADER, RaftState
-from raftpay.raft.replication import Replication
+from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.replication import Replication
 
 
 class NodeInvariants:

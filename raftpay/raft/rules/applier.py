@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from raftpay.errors import EngineStoppedError, EntryFailedError, LeadershipLostError, RaftpayError
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR, RaftLog
-from raftpay.raft.pysyncobj_state import RaftState
-from raftpay.raft.release_gate import ReleaseGate
+from raftpay.raft.rules.pysyncobj_state import RaftState
+from raftpay.raft.rules.release_gate import ReleaseGate
 
 # A callback that gets a proposal's outcome once: the result of applying it, or an error if this node will not learn it.
 ProposalDone = Callable[[object, Exception | None], None]

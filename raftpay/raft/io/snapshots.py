@@ -12,11 +12,11 @@ from typing import Final
 from msgspec import structs
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
-from raftpay.raft.file_transfer import FileTransfers
+from raftpay.raft.io.file_transfer import FileTransfers
+from raftpay.raft.io.snapshot_fetcher import Install, SnapshotFetcher
 from raftpay.raft.messages import SnapshotOffer
-from raftpay.raft.snapshot_fetcher import Install, SnapshotFetcher
+from raftpay.raft.rules.timing import Clock
 from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts, StateSnapshot
-from raftpay.raft.timing import Clock
 from raftpay.storage.background import Steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.journal_format import cluster_hash, without_advice

@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
-from raftpay.raft.file_transfer import Download, FileTransfers, write_chunk
+from raftpay.raft.io.file_transfer import Download, FileTransfers, write_chunk
 from raftpay.raft.messages import FileDamaged, SnapshotOffer
 from raftpay.raft.state_machine import RETRY_S, StateMachine
 from raftpay.storage.background import Steps, StepsDone

@@ -7,13 +7,13 @@ To its peers it looks like a node that is paused. It serves its own files too, s
 import asyncio
 from collections.abc import Callable
 
-from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
+from raftpay.raft.io.file_transfer import FILE_MESSAGES, FileTransfers
+from raftpay.raft.io.transport import PeerEvents, PeerNetwork
 from raftpay.raft.log import RaftLog
-from raftpay.raft.membership import Membership
 from raftpay.raft.messages import Message
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.rules.membership import Membership
 from raftpay.raft.state_machine import SnapshotOptions
-from raftpay.raft.transport import PeerEvents, PeerNetwork
 from raftpay.storage.background import pause
 from raftpay.storage.disk import Disk
 

@@ -15,8 +15,8 @@ Nothing here changes what is stored, acknowledged or committed, or who is electe
 from typing import Final
 
 from raftpay.raft.log import NO_OP
-from raftpay.raft.membership import Membership
-from raftpay.raft.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
 from raftpay.storage.journal import Journal
 
 _LOOK_EVERY_S: Final = 0.25

@@ -19,9 +19,9 @@ from raftpay.raft.configurations import (
     initial_members,
 )
 from raftpay.raft.log import RaftLog
-from raftpay.raft.membership import Membership
 from raftpay.raft.messages import BootstrapNotice, Hello
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.rules.membership import Membership
 
 
 class Bootstrapper:

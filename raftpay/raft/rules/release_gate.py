@@ -10,7 +10,7 @@ reads, events and snapshots all come from applied entries, so none of them can r
 """
 
 from raftpay.raft.host import BackupHost
-from raftpay.raft.pysyncobj_state import RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 
 
 class ReleaseGate:

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftpay.errors import DiskFullError, MembershipError, NotLeaderError
-from raftpay.raft.applier import ProposalDone
 from raftpay.raft.configurations import (
     SPARES_VERSION,
     Member,
@@ -31,12 +30,13 @@ from raftpay.raft.configurations import (
     without_member,
     without_vote,
 )
-from raftpay.raft.history_copies import PARTIAL_HISTORY_VERSION
 from raftpay.raft.log import MEMBERS, RaftLog
-from raftpay.raft.membership import Membership
-from raftpay.raft.pysyncobj_state import RaftState
-from raftpay.raft.replication import Replication
-from raftpay.raft.spares import SparePolicy
+from raftpay.raft.rules.applier import ProposalDone
+from raftpay.raft.rules.history_copies import PARTIAL_HISTORY_VERSION
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.pysyncobj_state import RaftState
+from raftpay.raft.rules.replication import Replication
+from raftpay.raft.rules.spares import SparePolicy
 
 
 @dataclass(slots=True)

@@ -14,8 +14,8 @@ from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, ProtocolError, StorageError
 from raftpay.raft.messages import FileChunk, FileDamaged, FileFetch
+from raftpay.raft.rules.timing import Clock
 from raftpay.raft.state_machine import Send, SnapshotOptions
-from raftpay.raft.timing import Clock
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
 

@@ -12,10 +12,10 @@ from typing import Final
 from raftpay.errors import DiskFullError, EngineStoppedError, ProtocolError
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog, holds_entry
-from raftpay.raft.membership import Membership
 from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderCrossCheck, LogEntry, Outgoing
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.pysyncobj_state import RaftState
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.pysyncobj_state import RaftState
 from raftpay.storage.journal import Journal
 
 

@@ -19,10 +19,10 @@ from typing import Any, Final
 from msgspec import Struct
 
 from raftpay.errors import ClockError, DivergedLedgerError
-from raftpay.raft.membership import Membership
 from raftpay.raft.messages import FollowerCrossCheck, HeartbeatReply, LeaderCrossCheck
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import Clock
+from raftpay.raft.rules.membership import Membership
+from raftpay.raft.rules.timing import Clock
 from raftpay.times import utc_text
 
 # A monotonic clock is assumed to drift by at most 1 ns in 1,000. Real clocks drift ten times less.

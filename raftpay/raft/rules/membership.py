@@ -17,11 +17,11 @@ import msgspec
 from raftpay.errors import DiskFullError
 from raftpay.raft import configurations
 from raftpay.raft.configurations import SPARES_VERSION, Members, regular_members, voters
-from raftpay.raft.history_copies import HistoryCopies
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.timing import AdaptiveTimeouts, Clock
+from raftpay.raft.rules.history_copies import HistoryCopies
+from raftpay.raft.rules.timing import AdaptiveTimeouts, Clock
 
 _decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
 
