@@ -1,8 +1,8 @@
 """Declares a node's health indicators. Each is a field of `Sample` or `PeerSample`, with its unit and meaning.
 
-server/watch/sampler.py measures them every second, and raftpay.health evaluates them. /metrics and the bug report list them
-automatically. Samples are stored and sent as arrays, so append new fields with a default, and never reorder or remove a
-field.
+server/watch/sampler.py measures them every second, and raftpay.health evaluates them. /metrics and the bug report list
+them automatically. Samples are stored and sent as arrays, so append new fields with a default, and never reorder or
+remove a field.
 """
 
 from typing import Annotated, Final, NamedTuple, get_args, get_type_hints

@@ -256,8 +256,7 @@ def test_no_modules_import_each_other_in_a_circle(modules: dict[str, Module]) ->
 
 
 def test_only_raft_and_the_simulator_know_the_engine_and_its_rules(modules: dict[str, Module]) -> None:
-    rules = {"engine", "elections", "replication", "membership", "member_changes", "applier", "driver", "handover"}
-    rules |= {"read_index", "release_gate", "cross_checks", "spares", "pysyncobj_state", "timing"}
+    rules = {"engine", "rules", "driver", "handover"}
     outsiders = [module for module in modules.values() if module.package not in ("raft", "raftpay_lab")]
 
     importers = [

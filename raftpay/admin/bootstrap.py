@@ -1,7 +1,7 @@
 """Bootstraps a cluster, which starts a new, empty ledger. Used by `raftpay found` and by new local clusters.
 
-The node that receives the request decides whether the cluster may be bootstrapped (raft/rules/bootstrap.py). The request is
-safe to repeat, because it does not change a cluster that is already bootstrapped.
+The node that receives the request decides whether the cluster may be bootstrapped (raft/rules/bootstrap.py). The
+request is safe to repeat, because it does not change a cluster that is already bootstrapped.
 """
 
 import time

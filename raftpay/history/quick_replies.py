@@ -29,7 +29,7 @@ _LIMITS: Final = ACCOUNT_ITEMS_PER_PAGE_MAX, ACCOUNT_ROWS_PER_PAGE_MAX
 
 
 class CompiledReplies:
-    """Implements `QuickReplies` (server/queries/ledger_queries.py). It needs compiled code. Use it only on the event loop."""
+    """Implements `QuickReplies` (server/queries/ledger_queries.py). It needs compiled code, and the event loop."""
 
     def __init__(self, ledger: Ledger, archive: Archive) -> None:
         self._ledger, self._declined = ledger, (native.paging.NotAtOnce, CorruptionError)

@@ -1,4 +1,4 @@
-"""The messages with which relays report their progress to the cluster, which server/operations/relay_positions.py stores.
+"""The messages with which relays report their progress to the cluster (server/operations/relay_positions.py).
 
 A relay delivers the ledger's events to endpoints such as webhooks.
 """

@@ -1,7 +1,7 @@
 """The state machine that connects the Raft log to the ledger. It decodes committed commands and applies them.
 
-A log payload is a version byte and a msgpack `Command` (built in server/writes/requests.py). Every node, including the leader,
-decodes and applies what is in the log. This module uses no sockets, clocks or files.
+A log payload is a version byte and a msgpack `Command` (built in server/writes/requests.py). Every node, including the
+leader, decodes and applies what is in the log. This module uses no sockets, clocks or files.
 """
 
 from collections import deque

@@ -1,8 +1,8 @@
 """The `Disk` interface through which this package uses files and folders, and its real implementation.
 
-`SimDisk` (raftpay_lab/sim/world/disk.py) is the simulated implementation. No OSError leaves this module: `ENOSPC` and `EDQUOT` become
-DiskFullError, a failed read becomes UnreadableError, and everything else StorageError. File names are relative to the
-root, with `/` between folders.
+`SimDisk` (raftpay_lab/sim/world/disk.py) is the simulated implementation. No OSError leaves this module: `ENOSPC` and
+`EDQUOT` become DiskFullError, a failed read becomes UnreadableError, and everything else StorageError. File names are
+relative to the root, with `/` between folders.
 
 Callers may rely on these guarantees, and no others:
 - A `pwrite` is durable after a later `fdatasync` of the file. Until then, any subset of its sectors may be lost. A

@@ -86,7 +86,7 @@ cdef class Replier(RowReader):
             self._finish()
 
     def transfers(self, tables, list ids not None, str prefix not None):
-        """Return the msgpack of `LookupReply.transfers` (server/query_replies.py)."""
+        """Return the msgpack of `LookupReply.transfers` (server/queries/query_replies.py)."""
         self._start(tables)
         try:
             for transfer_id in ids:
@@ -529,7 +529,7 @@ cdef class Replier(RowReader):
         raise NotAtOnce
 
     cdef bint _is_visible(self, str prefix) except -1:
-        """Return whether a caller who is limited to `prefix` may see the current row (server/account_scope.py)."""
+        """Return whether a caller who is limited to `prefix` may see the current row (server/writes/account_scope.py)."""
         debit = self._name_in(self._ids, self._cells[DEBIT])
         if debit == self._files_account:
             raise NotAtOnce

@@ -1,6 +1,6 @@
 # Finds the writes of a limited caller that the leader's checks would certainly pass. Part of applying.pyx.
 #
-# The Python code in server/account_scope.py and server/limited_writes.py is the specification, and makes every refusal.
+# The Python code in server/writes/account_scope.py and scope_check.py is the specification, and makes every refusal.
 # These rules keep a right from getting wider here:
 #
 # 1. A request is read as a TransferCommand, so it means here what it means to the ledger.

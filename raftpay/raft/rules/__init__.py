@@ -1,1 +1,1 @@
-"""Raft's rules. They take events and return messages, and have no socket, thread or event loop. engine.py combines them."""
+"""Raft's rules. They take events and return messages, and have no socket or thread. engine.py combines them."""
