@@ -152,7 +152,7 @@ class TargetSums:
         for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
             lookup = self._archive.lookup(number)
             places = [place for _, place in group if place < len(lookup)]
-            lookup.read_ahead(places)
+            lookup.hint_reads(places)
             cells += lookup.tuples(places, _COLUMNS)
         return cells
 
@@ -302,7 +302,7 @@ class SealedFiles:
         `places` has the index's possible matches as (position, id), in ascending order.
         """
         end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
-        self._archive.lookup(number).read_ahead([place for place, _ in places[:end]])
+        self._archive.lookup(number).hint_reads([place for place, _ in places[:end]])
         there = self._archive.lookup(number).ids([place for place, _ in places[:end]])
         confirmed = {place: id_ for (place, id_), known in zip(places[:end], there, strict=True) if known == id_}
         found: dict[str, LedgerRow | FailedId] = {
@@ -364,7 +364,7 @@ class SealedFiles:
         """Read the rows at `places`. A hash collision can give the position of a refused id, which is skipped."""
         lookup = self._archive.lookup(number)
         places = [place for place in places if place < len(lookup)]
-        lookup.read_ahead(places)
+        lookup.hint_reads(places)
         return self._movements(number, places)
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:

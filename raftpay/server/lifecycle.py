@@ -113,7 +113,7 @@ class Lifecycle:
 
     def __init__(self, replica: ReplicatedLedger, protection: Protection, mode: BackupMode, host: HostPort) -> None:
         self._raft, self._machine = replica.raft, replica.machine
-        self._fence, self._following = protection.fence, protection.following
+        self._fence, self._standby_follower = protection.fence, protection.standby_follower
         self.mode, self._host = mode, host
 
     @property
@@ -207,7 +207,9 @@ class Lifecycle:
             has_successor=epoch.successor != 0 or (fence is not None and fence.is_over),
             # An open ledger with data is never a standby, even if its cluster file has a [standby] section by mistake.
             is_following=(
-                self._following is not None and (is_empty or not epoch.is_open) and self._following.info is not None
+                self._standby_follower is not None
+                and (is_empty or not epoch.is_open)
+                and self._standby_follower.info is not None
             ),
             has_leader_and_data=raft.leader is not None and not is_empty,
             is_open=epoch.is_open,

@@ -106,9 +106,9 @@ class Node:
         self.tail: TailShipper | None = None
         self.fence: Fence | None = None
         self.probe: TargetProbe | None = None
-        self.inheriting: Takeover | None = None
-        self.following: StandbyFollower | None = None
-        self.promoting: AutoPromoter | None = None
+        self.takeover: Takeover | None = None
+        self.standby_follower: StandbyFollower | None = None
+        self.promoter: AutoPromoter | None = None
         self._history_source = _make_history_source(replica, config, parts.environment)
         self._leaving: list[StoreWorker] = []
         # `start` creates the sampler, which measures the node every second. Simulated nodes have none.
@@ -118,22 +118,26 @@ class Node:
             from raftpay.failover import fence, takeover, target_probe  # noqa: PLC0415 - slow to load
 
             place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
-            self.shipping, self.inheriting = log_shipper.LogShipper(place, name), takeover.Takeover(place)
+            self.shipping, self.takeover = log_shipper.LogShipper(place, name), takeover.Takeover(place)
             self.tail = tail_shipper.TailShipper(place, self.shipping)
             self.fence = fence.fence_for(place, self.shipping, self.tail)
             self.probe = target_probe.TargetProbe(place, self.shipping, self.fence)
         if config.standby is not None:
             from raftpay.failover import auto_promotion, standby  # noqa: PLC0415
 
-            self.following = standby.StandbyFollower(replica, config.cluster_id, config.standby, parts.environment)
-            self.promoting = auto_promotion.AutoPromoter(replica, config.cluster_id, self.following, parts.environment)
+            self.standby_follower = standby.StandbyFollower(
+                replica, config.cluster_id, config.standby, parts.environment
+            )
+            self.promoter = auto_promotion.AutoPromoter(
+                replica, config.cluster_id, self.standby_follower, parts.environment
+            )
         protection = Protection(
             shipping=self.shipping,
             tail=self.tail,
             fence=self.fence,
-            inheriting=self.inheriting,
-            following=self.following,
-            promoting=self.promoting,
+            takeover=self.takeover,
+            standby_follower=self.standby_follower,
+            promoter=self.promoter,
             rejoining=self.rejoining,
             was_standby=parts.was_standby,
             lease_clock=parts.environment.lease_clock(),
@@ -228,10 +232,10 @@ class Node:
             self.shipping.start()
         if self.fence is not None:
             self.fence.start(self.service.epoch_changer.close_ledger)
-        if self.following is not None:
-            self.following.start()
-        if self.promoting is not None:
-            self.promoting.start(self.service.epochs.open_automatically)
+        if self.standby_follower is not None:
+            self.standby_follower.start()
+        if self.promoter is not None:
+            self.promoter.start(self.service.epochs.open_automatically)
 
     def host_refusal(self) -> str:
         return "" if self.data_watch is None else self.data_watch.refusal()
@@ -303,11 +307,11 @@ class Node:
         await self.rpc_server.stop()
         tasks = (
             self.shipping,
-            self.promoting,
-            self.following,
+            self.promoter,
+            self.standby_follower,
             self.probe,
             self.fence,
-            self.inheriting,
+            self.takeover,
             self.rejoining,
             self.sampler,
         )

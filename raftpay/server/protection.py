@@ -135,10 +135,10 @@ class Protection:
     shipping: BackupPort | None
     tail: TailPort | None
     fence: FencePort | None
-    inheriting: TakeoverPort | None
+    takeover: TakeoverPort | None
     # The next two parts are None if the cluster file has no [standby] section.
-    following: StandbyPort | None
-    promoting: PromotionPort | None
+    standby_follower: StandbyPort | None
+    promoter: PromotionPort | None
     # This is None if the cluster file has neither a [backup] nor a [standby] section.
     rejoining: RejoinPort | None
     # True if this cluster is no longer a standby, although its cluster file still has a [standby] section.

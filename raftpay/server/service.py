@@ -233,9 +233,7 @@ class Service:
             return
         steps = self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access), read)
         if read == "linearizable":
-            ahead = (
-                self._ledger.queries.read_ahead_for(request.query) if isinstance(request, TransfersRequest) else None
-            )
+            ahead = self._ledger.queries.prefetch_for(request.query) if isinstance(request, TransfersRequest) else None
             self.reads.submit(call, steps, ahead, is_heavy=is_heavy)
         elif read == "local":
             self.reads.submit_local(call, steps, is_heavy=is_heavy)

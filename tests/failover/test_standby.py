@@ -254,8 +254,8 @@ def test_after_an_election_a_standby_knows_that_it_was_told_to_take_over(both: B
             await standby.close_node(first)
 
             second = await standby.leader()
-            assert second.following is not None
-            second.following._problem = "the backup is out of reach"
+            assert second.standby_follower is not None
+            second.standby_follower._problem = "the backup is out of reach"
 
             assert (await (await standby.client(second)).refusal("take_over"))[0] == "unknown"
 

@@ -114,7 +114,7 @@ def test_a_primary_with_a_standby_section_by_mistake_is_live_for_writes_and_read
                 async with AsyncClient(config.client_addresses) as client:
                     await client.create_account(Account(f"a-{is_mistaken}", "EUR"))
                     assert await client.lookup_accounts([f"a-{is_mistaken}"]) != [None]
-                assert (leader.following is not None, leader.service.lifecycle.state) == (is_mistaken, "live")
+                assert (leader.standby_follower is not None, leader.service.lifecycle.state) == (is_mistaken, "live")
             finally:
                 await cluster.close()
 

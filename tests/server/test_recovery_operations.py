@@ -154,8 +154,8 @@ def test_opening_ends_only_a_cluster_that_is_silent_and_seen_to_be_down_or_named
                 # From here on its backup has been silent for long.
                 monkeypatch.setattr(takeover, "_SILENCE_S", 0)
                 assert "it is running: n1 at" in (await opened(client))[1]
-                environment = leader.inheriting._target.environment
-                leader.inheriting._target.environment = replace(environment, knock=lambda _address: None)
+                environment = leader.takeover._target.environment
+                leader.takeover._target.environment = replace(environment, knock=lambda _address: None)
                 assert f"--replace {bootstrap:x}" in (await opened(client))[1]
                 assert "Nothing was changed" in (await opened(client, bootstrap + 1))[1]
                 assert backups.history("test").successor == 0

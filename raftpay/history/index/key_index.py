@@ -117,7 +117,7 @@ class KeyIndex(RunSet):
                 return []
             passed = run.sift(hashes, places_within(keys, places, run.head.bounds) if kind == KeyKind.ID else places)
             if len(passed) > 1:
-                run.read_ahead(hashes[place] for place in passed)
+                run.hint_reads(hashes[place] for place in passed)
             return [(place, one) for place in passed for one in islice(run.ordinals(hashes[place], among), count)]
 
         found: list[tuple[int, int]] = []

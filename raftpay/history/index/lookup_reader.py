@@ -101,7 +101,7 @@ class LookupFile(ABC):
     def row(self, place: int) -> dict[str, Any]:
         """Return one row as a dict by column name."""
 
-    def read_ahead(self, places: Sequence[int]) -> None:
+    def hint_reads(self, places: Sequence[int]) -> None:
         """Ask the disk to prefetch the pages that hold all columns of the rows at `places`."""
         rows, sections = len(self), self.header.sections
         # Prefetch only file sections where a row's offset can be guessed: those with hints, or evenly filled.
@@ -110,7 +110,7 @@ class LookupFile(ABC):
             for name, found in sections.items()
             if name in self.header.marks or (name in _BY_ROW and found.size and found.size >= _DENSE_BYTES * rows)
         ]
-        self._pages.read_ahead(self._guess(name, place) for name in names for place in places)
+        self._pages.hint_reads(self._guess(name, place) for name in names for place in places)
 
     def _guess(self, name: str, place: int) -> int:
         """Estimate the file offset of the row's value in the section `name`, assuming that values are evenly spread."""

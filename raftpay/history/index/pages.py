@@ -156,8 +156,8 @@ class PagedFile:
             raise PageDamagedError(self._file.name, number)
         return content
 
-    def read_ahead(self, offsets: Iterable[int]) -> None:
-        self._read_cache.read_ahead(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
+    def hint_reads(self, offsets: Iterable[int]) -> None:
+        self._read_cache.hint_reads(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
     def pages(self, first: int, count: int = 1) -> bytes:
         """Read and verify `count` pages from page `first` on, bypassing the cache, and return their content."""

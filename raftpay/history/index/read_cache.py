@@ -96,7 +96,7 @@ class ReadCache:
         self.before_waiting()
         return b"".join([file.pread(size, offset) for offset in offsets])
 
-    def read_ahead(self, file: DiskFile, offsets: Iterable[int]) -> None:
+    def hint_reads(self, file: DiskFile, offsets: Iterable[int]) -> None:
         """Prefetch the pages at these offsets in one batch. This does nothing on the event loop."""
         if self.may_wait and native.IS_COMPILED and isinstance(file, RealFile):
             native.sealing.gather(file.fileno(), array("q", offsets), 1, self.may_wait)

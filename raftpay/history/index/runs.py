@@ -205,11 +205,11 @@ class IndexRun:
         # After a failed read, return zeros, which fail the checksum and so mark the filter as corrupt.
         return data if len(data) == len(offsets) * BLOCK_BYTES else bytes(len(offsets) * BLOCK_BYTES)
 
-    def read_ahead(self, fingerprints: Iterable[int]) -> None:
+    def hint_reads(self, fingerprints: Iterable[int]) -> None:
         """Prefetch the B-tree leaves that `ordinals` will need for these fingerprints."""
         if self._read_cache.may_wait and len(self.layout.levels) > 1:
             leaves = (self.layout.levels[0][0] + self._place_of(one, 0, lowest=1) for one in fingerprints)
-            self._open()[1].read_ahead([leaf * CONTENT_BYTES for leaf in leaves])
+            self._open()[1].hint_reads([leaf * CONTENT_BYTES for leaf in leaves])
 
     def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
         """Return the row positions (ordinals) stored under `hashes`, at most `count_max` + 1 of them.

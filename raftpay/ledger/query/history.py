@@ -501,7 +501,7 @@ class RowHistory:
                 found.extend(self._recent.rows(rest))
         return found
 
-    def read_ahead(self, query: RowQuery) -> Slices[None]:
+    def prefetch_matches(self, query: RowQuery) -> Slices[None]:
         """Warm the caches for an indexed query on disk. Ignore storage errors, which the real query will report."""
         with suppress(StorageError):
             yield from self._sealed.rows(query, self._tables.accounts.currencies)

@@ -401,11 +401,11 @@ class Queries:
             part = replace(part, last=rows[-1].row) if part.newest_first else replace(part, first=rows[-1].row + 1)
             yield
 
-    def read_ahead_for(self, query: TransferQuery) -> Slices[None] | None:
+    def prefetch_for(self, query: TransferQuery) -> Slices[None] | None:
         """Return a generator that warms the disk caches for this search, or None if it will not use the disk index."""
         if not (query.reference or query.metadata) or not self._tables.transfers.base_segment:
             return None
-        return self._history.read_ahead(_row_query(query, (0, self._tables.transfers.base), 0)[0])
+        return self._history.prefetch_matches(_row_query(query, (0, self._tables.transfers.base), 0)[0])
 
     def _matches(self, row: LedgerRow, query: TransferQuery) -> bool:
         accounts = self._tables.accounts

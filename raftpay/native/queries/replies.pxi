@@ -529,7 +529,7 @@ cdef class Replier(RowReader):
         raise NotAtOnce
 
     cdef bint _is_visible(self, str prefix) except -1:
-        """Return whether a caller who is limited to `prefix` may see the current row (server/writes/account_scope.py)."""
+        """Return whether a caller limited to `prefix` may see the current row (server/writes/account_scope.py)."""
         debit = self._name_in(self._ids, self._cells[DEBIT])
         if debit == self._files_account:
             raise NotAtOnce

@@ -77,7 +77,7 @@ cdef class Rights:
 
 
 def visible_receipts(list receipts not None, str prefix not None):
-    """Remove the balances outside `prefix` from encoded receipts, like `visible_part` in server/writes/write_replies.py."""
+    """Remove the balances outside `prefix` from encoded receipts, like `visible_part` in write_replies.py."""
     cdef bytes encoded = prefix.encode()
     cdef bytearray room = bytearray(max(map(len, receipts), default=0))
     return [_visible_part(receipt, _bytes_slice(encoded), PyByteArray_AS_STRING(room)) for receipt in receipts]

@@ -169,8 +169,8 @@ class EpochOperations:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._replica, self._machine = replica, replica.machine
         self._epoch_changer, self._reads, self._refusals = epoch_changer, reads, refusals
-        self._inheriting, self._following = protection.inheriting, protection.following
-        self._promoting = protection.promoting
+        self._takeover, self._standby_follower = protection.takeover, protection.standby_follower
+        self._promoter = protection.promoter
         self._rejoining, self._was_standby = protection.rejoining, protection.was_standby
         # This keeps running tasks alive: asyncio holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -195,25 +195,25 @@ class EpochOperations:
             shown = epoch if epoch.is_open else replace(epoch, time=self._restore_time())
             info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
             opening = Opening(info, count, due)
-            if (inheriting := self._pending_takeover()) is None:
+            if (takeover := self._pending_takeover()) is None:
                 call.answer(opening)
             else:
                 self._start_task(
-                    call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
+                    call, takeover.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
                 )
 
     def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
         self._check_may_open()
         if self._refuse_without_majority(call):
             return
-        if (inheriting := self._pending_takeover()) is None:
+        if (takeover := self._pending_takeover()) is None:
             self._open(call, False)
         else:
-            self._start_task(call, inheriting.claim_ledger(request.replaces), partial(self._open, call))
+            self._start_task(call, takeover.claim_ledger(request.replaces), partial(self._open, call))
 
     def _pending_takeover(self) -> TakeoverPort | None:
         """Return the object that takes the ledger over from the previous cluster, or None if no takeover is needed."""
-        return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
+        return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._takeover
 
     def _check_may_open(self) -> None:
         """Raise NotLeaderError on a follower, or ProtocolError if another cluster may be running this ledger."""
@@ -280,7 +280,7 @@ class EpochOperations:
         )
         # A node of an earlier release would drop the field, so it is set only when no member is that old.
         may_note = self._raft.command_version >= LOSSES_VERSION
-        bypassed_id = self._inheriting.bypassed_id if self._inheriting is not None and may_note else 0
+        bypassed_id = self._takeover.bypassed_id if self._takeover is not None and may_note else 0
         return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time(), bypassed_id=bypassed_id)
 
     def take_over(self, call: Call, request: TakeOver) -> None:
@@ -292,22 +292,22 @@ class EpochOperations:
             call.answer((self._ledger.time, 0))
         elif self._was_standby and request.accepts_loss:
             self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
-        elif self._following is None:
+        elif self._standby_follower is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         elif not self._refuse_without_majority(call):
             self._start_task(
-                call, self._following.take_over(accepts_loss=request.accepts_loss), partial(self._open, call)
+                call, self._standby_follower.take_over(accepts_loss=request.accepts_loss), partial(self._open, call)
             )
 
     def arm_standby(self, call: Call, request: ArmStandby) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        if self._promoting is None or self._following is None or self._following.info is None:
+        if self._promoter is None or self._standby_follower is None or self._standby_follower.info is None:
             raise ProtocolError("this cluster is no standby, or has taken over already")
         if request.silence_s and self._refuse_without_majority(call):
             return
         self._start_task(
-            call, self._promoting.arm(request, call.caller.name), lambda _: call.answer(bool(request.silence_s))
+            call, self._promoter.arm(request, call.caller.name), lambda _: call.answer(bool(request.silence_s))
         )
 
     def rejoin(self, call: Call, request: Rejoin) -> None:

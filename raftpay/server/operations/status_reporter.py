@@ -82,9 +82,9 @@ class StatusReporter:
 
     def following(self) -> FollowingInfo | None:
         """Return how this standby is following its primary, or None if this cluster is not a standby."""
-        following, promoting = self._protection.following, self._protection.promoting
+        following, promoter = self._protection.standby_follower, self._protection.promoter
         info = None if following is None else following.info
-        return info if info is None or promoting is None else replace(info, arming=promoting.info)
+        return info if info is None or promoter is None else replace(info, arming=promoter.info)
 
     def client_address(self, name: str) -> str | None:
         """Return the address at which clients reach a node: from the cluster file, or else from the Raft membership."""

@@ -58,7 +58,7 @@ class Sites:
         self.standby, process = run.standby.cluster, leader_of(run.standby.cluster.members).process
         self.cuts, self.origin = self.standby.world.site.route.cuts, process.replica.machine.epoch.origin_id
         self.change(standby=process.raft.bootstrap_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
-        process.node.promoting._term = 0
+        process.node.promoter._term = 0
         self.wait(0.2)
         self.lease = f"end-{CLUSTER}-{self.origin:x}/lease-"
 
@@ -157,7 +157,7 @@ def other_cas(sites):
 
 def forged(sites):
     """The standby has a key, which the writer of the record had not."""
-    sites.leader.process.node.following.backups.objects.keys = BackupKeys(identity=Identity.generate())
+    sites.leader.process.node.standby_follower.backups.objects.keys = BackupKeys(identity=Identity.generate())
 
 
 def never(check):

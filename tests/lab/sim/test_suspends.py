@@ -113,7 +113,7 @@ def test_a_standby_counts_the_silence_again_after_a_suspend(simulator):
 def test_a_step_of_the_wall_clocks_does_not_shorten_the_wait_for_the_lease(simulator):
     with two_sites() as sites:
         sites.lose()
-        assert sites.until(lambda: sites.leader.process.node.following._claimed_s)
+        assert sites.until(lambda: sites.leader.process.node.standby_follower._claimed_s)
 
         for member in sites.standby.members:
             member.wall_offset_ns += 4 * 10**9
