@@ -327,7 +327,9 @@ def _begun(
 ) -> Iterator[StoredReplica]:
     """Open a replica in a temporary folder, loaded with the snapshot from which the recipe starts."""
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
-        disk, read, files = RealDisk(Path(folder)), partial(_read, backups, recipe), list[StateFile]()
+        disk = (parts or StoredParts()).scratch_disk(Path(folder))
+        read = partial(_read, backups, recipe)
+        files: list[StateFile] = []
         if recipe.snapshot is not None and lazy is not None:
             files = fetch_state(disk, recipe.cluster_id, recipe.snapshot, read, is_lazy=True, on_eager=lazy.say).files
         elif recipe.snapshot is not None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Self
 
 from raftpay.config import HistoryConfig, ScrubConfig
@@ -20,7 +21,7 @@ from raftpay.raft.log import restore_state_machine
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.replica.table_files import StoredTables
-from raftpay.storage.disk import Disk
+from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.marker_files import check_not_diverged
@@ -51,6 +52,8 @@ class StoredParts:
     archive: Callable[..., Archive] = Archive.open
     snapshots: Callable[[Disk, str], SnapshotStore] = SnapshotStore.open
     machine: Callable[[Ledger, Archive], LedgerStateMachine] = LedgerStateMachine
+    # Opens the temporary folder in which a backup is rebuilt.
+    scratch_disk: Callable[[Path], RealDisk] = RealDisk
 
 
 class StoredReplica:

@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, rebuild_ledger
@@ -32,6 +33,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.comparison import compare_transfers
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.stored import StoredParts
+from raftpay.storage.disk import RealDisk
 from raftpay_lab.sim.checks.invariants import RaftInvariants
 from raftpay_lab.sim.checks.linearizability import ANSWERED, CLOCK_RATE_ERROR_MAX, RequestHistory
 from raftpay_lab.sim.settings import CLUSTER
@@ -212,6 +214,17 @@ class _RestoredArchive(Archive):
     list_segments = WatchedArchive.list_segments
 
 
+class _SeededScratchDisk(RealDisk):
+    """The real folder of a restore. Its index goes to simulated nodes, so its hash key must be the same in each run."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self._rng = random.Random(0)
+
+    def random_u32(self) -> int:
+        return self._rng.getrandbits(32)
+
+
 class SimBackup:
     """Owns the backup store of one run, and checks restores from it. `scenario` is None for a run without a backup."""
 
@@ -333,6 +346,7 @@ class SimBackup:
             machine=partial(
                 WatchedMachine, process=SimProcess("a restore", loop, NEXT_COMMAND_VERSION), invariants=self._invariants
             ),
+            scratch_disk=_SeededScratchDisk,
         )
         with ExitStack() as opened:
             state: RebuiltLedger | str

@@ -151,6 +151,17 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
     assert digests[0] == simulate(SimPlan(7, nodes=5, requests=300, spares=True)).trace_digest
 
 
+def test_a_run_with_a_standby_draws_no_key_from_the_system(monkeypatch) -> None:
+    """A standby's files are built in a real folder, and the key of their index decides which lookups read the disk."""
+    monkeypatch.delattr("secrets.randbits")
+    lines = []
+
+    outcome = simulate(SimPlan(313, spares=True), lines.append)
+
+    assert not outcome.violation, outcome.what
+    assert any("took over" in line for line in lines)
+
+
 @pytest.mark.long
 def test_what_was_acknowledged_counts_while_something_before_it_is_repaired() -> None:
     """Seed 3300100: the checks, which ask for what is synced now, took an entry for one that no majority had."""
