@@ -26,7 +26,7 @@ import urllib.request
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
-from xml.etree.ElementTree import Element, fromstring
+from xml.etree.ElementTree import Element, ParseError, fromstring
 from xml.sax.saxutils import escape
 
 from msgspec.structs import replace
@@ -171,9 +171,7 @@ class Payouts:
             if message["type"].startswith("pain.002"):
                 self.read_status(parse(message["body"]))
             elif message["type"].startswith("camt.053"):
-                for statement in parse(message["body"]).iterfind("*/Stmt"):
-                    if statement.findtext("Acct/Id/IBAN") == OWN_IBAN:
-                        self.read_statement(statement)
+                self.read_statements(parse(message["body"]))
             self.db.execute("INSERT OR IGNORE INTO message VALUES (?)", [message["id"]])
 
     def read_status(self, report: Element) -> None:
@@ -191,11 +189,20 @@ class Payouts:
                 self.set_state(payout["id"], "filed", "rejected")
         self.db.execute("UPDATE file SET state = 'answered' WHERE id = ?", [file_id])
 
+    def read_statements(self, message: Element) -> None:
+        if not (statements := message.findall("*/Stmt")):
+            raise NeedsAPerson("the bank's camt.053 message has no statement")
+        for statement in statements:
+            if text_of(statement, "Acct/Id/IBAN", r"\w+", "an IBAN") == OWN_IBAN:
+                self.read_statement(statement)
+
     def read_statement(self, statement: Element) -> None:
-        number = int(statement.findtext("ElctrncSeqNb", ""))
-        balances = {one.findtext("Tp/CdOrPrtry/Cd"): cents_of(one) for one in statement.iterfind("Bal")}
-        opening, closing = balances["OPBD"], balances["CLBD"]
-        lines = [line for line in statement.iterfind("Ntry") if line.findtext("Sts/Cd") == "BOOK"]
+        """Book every line of the statement. If any part of it cannot be read, raise before booking anything."""
+        number = int(text_of(statement, "ElctrncSeqNb", r"\d{1,18}", "a number, which shows a missing statement"))
+        opening = balance_of(statement, "OPBD", "PRCD")
+        closing = balance_of(statement, "CLBD")
+        lines = [line for line in statement.iterfind("Ntry") if is_booked(line)]
+        days = [text_of(line, "BookgDt/*", r"\d{4}-\d\d-\d\d.*", "a date")[:10] for line in lines]
         if opening + sum(map(cents_of, lines)) != closing:
             raise NeedsAPerson(f"statement {number} does not add up")
         last = self.db.execute("SELECT * FROM statement ORDER BY number DESC LIMIT 1").fetchone()
@@ -205,7 +212,7 @@ class Payouts:
             self.book_fact("statement/opening", CAPITAL, opening)
         for position, line in enumerate(lines):
             # The bank's own references can repeat, so a line is known by its place.
-            line_id = f"statement/{line.findtext('BookgDt/Dt')}/{number}/{position}"
+            line_id = f"statement/{days[position]}/{number}/{position}"
             self.book_fact(line_id, SUSPENSE, cents_of(line))
             if not self.match(line_id, line):
                 self.db.execute("INSERT OR IGNORE INTO unmatched VALUES (?, ?)", [line_id, cents_of(line)])
@@ -270,16 +277,43 @@ def pain_001(file_id: str, payouts: list[sqlite3.Row]) -> bytes:
 
 def parse(xml: str) -> Element:
     """Parse a message from the bank, without its namespace."""
-    root = fromstring(xml)  # noqa: S314 - the bank is trusted; use defusedxml for anybody else's files
+    try:
+        root = fromstring(xml)  # noqa: S314 - the bank is trusted; use defusedxml for anybody else's files
+    except ParseError as error:
+        raise NeedsAPerson(f"the bank's message is not XML: {error}") from error
     for element in root.iter():
         element.tag = element.tag.rpartition("}")[2]
     return root
 
 
+def text_of(element: Element, path: str, pattern: str, expected: str) -> str:
+    """Return the text at this path. Raise unless it matches the pattern, which `expected` puts into words."""
+    text = element.findtext(path, "").strip()
+    if not re.fullmatch(pattern, text):
+        raise NeedsAPerson(f"the bank's {element.tag} has {text!r} as {path}, expected {expected}")
+    return text
+
+
+def is_booked(line: Element) -> bool:
+    """Return whether the line counts towards the balance. Early versions of camt.053 have the code directly in Sts."""
+    path = "Sts" if line.find("Sts/Cd") is None else "Sts/Cd"
+    return text_of(line, path, "BOOK|PDNG|INFO|FUTR", "BOOK, PDNG, INFO or FUTR") == "BOOK"
+
+
+def balance_of(statement: Element, *codes: str) -> int:
+    """Return the balance with the first of these codes that the statement has."""
+    balances = {one.findtext("Tp/CdOrPrtry/Cd"): one for one in statement.iterfind("Bal")}
+    for code in codes:
+        if code in balances:
+            return cents_of(balances[code])
+    raise NeedsAPerson(f"a statement lacks its opening or closing balance: expected {' or '.join(codes)}")
+
+
 def cents_of(element: Element) -> int:
     """Return the amount of a balance or a line, which is negative for a debit."""
-    cents = to_minor(Decimal(element.findtext("Amt[@Ccy='EUR']", "NaN")), "EUR")
-    return cents if element.findtext("CdtDbtInd") == "CRDT" else -cents
+    euros = text_of(element, "Amt[@Ccy='EUR']", r"(?=\.?\d)\d{0,15}(\.\d{0,2}0*)?", "euros in whole cents")
+    cents = to_minor(Decimal(euros), "EUR")
+    return cents if text_of(element, "CdtDbtInd", "CRDT|DBIT", "CRDT or DBIT") == "CRDT" else -cents
 
 
 def open_wallet(client: Client) -> None:

@@ -57,11 +57,13 @@ class Order(models.Model):
 @transaction.atomic
 def top_up(name, cents):
     customer, is_new = Customer.objects.get_or_create(name=name)
+    # The money must not overtake its accounts, if those have to wait for room under a quota.
+    chain = customer.wallet
     if is_new:
         for account in ("shop:bank", "shop:sales", "shop:fees"):
-            enqueue(Account(account, "EUR"))  # From the second customer on, the ledger answers `exists`.
-        enqueue(Account(customer.wallet, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS))
-    enqueue(Transfer(new_id(), "shop:bank", customer.wallet, cents))
+            enqueue(Account(account, "EUR"), chain)  # From the second customer on, the ledger answers `exists`.
+        enqueue(Account(customer.wallet, "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS), chain)
+    enqueue(Transfer(new_id(), "shop:bank", customer.wallet, cents), chain)
     return customer
 
 

@@ -2,10 +2,11 @@
 
 from django.conf import settings
 from django.test import TestCase, override_settings
+from django.utils import timezone
 
-from raftpay import OutcomeUnknown
+from raftpay import OutcomeUnknown, Transaction, Transfer, to_json
 from raftpay.testing import InMemoryClient, webhook_request
-from store.ledger import send_pending
+from store.ledger import Outbox, enqueue, send_pending
 from store.models import HOLD_S, Order, place_order, top_up
 
 
@@ -41,6 +42,20 @@ class OrderTests(TestCase):
         with self.assertRaises(OutcomeUnknown):  # noqa: PT027 - Django's runner has no pytest
             send_pending(self.ledger)
         assert (self.state(order), self.available()) == ("reserved", 3000)
+
+    def test_a_rejected_request_holds_up_only_its_own_chain(self):
+        cent = Transfer("", "shop:bank", self.ann.wallet, 1)
+        enqueue(Transaction("too-large", [cent] * 10_000), chain="gifts")
+        enqueue(Transaction("behind-it", [cent]), chain="gifts")
+        with self.assertLogs("store.ledger"):
+            assert (self.state(place_order(self.ann, 2000)), self.available()) == ("reserved", 3000)
+
+        # A person corrects the request, and its pause ends.
+        Outbox.objects.filter(retry_at__isnull=False).update(
+            request=to_json(Transaction("too-large", [cent])), retry_at=timezone.now()
+        )
+        send_pending(self.ledger)
+        assert self.available() == 3002
 
     def test_an_order_expires_with_its_hold(self):
         order = place_order(self.ann, 2000)
