@@ -5,12 +5,15 @@ Text widths are only estimated, so labels get some extra space.
 """
 
 from collections.abc import Callable, Sequence
+from html import escape
 from typing import Final, NamedTuple
 
 from raftpay_lab.charts.canvas import WIDTH, head, rate_label, seconds_label, text_at, ticks, ticks_within
 from raftpay_lab.charts.timeline import Band, ChartMark, Series, TimeSpan
 
 HEIGHT: Final = 460
+# More labels would crowd out the plot, so earlier events get only their line.
+LABELS_MAX: Final = 8
 _LEFT: Final = 78
 _RIGHT: Final = WIDTH - 28
 _BOTTOM: Final = HEIGHT - 58
@@ -64,7 +67,8 @@ def render(
     `since` completes the time axis's caption "seconds since …", and `unit` is the caption of the vertical axis.
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
-    labels = place_labels(marks, lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
+    ordered = sorted(marks, key=lambda mark: mark.at_s)
+    labels = place_labels(ordered[-LABELS_MAX:], lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
     rows = 1 + max((label.row for label in labels), default=0)
     frame = PlotFrame(_HEAD + rows * _LABEL_ROW + 8, series.end_s, rate_ticks[-1])
     parts = [
@@ -73,6 +77,7 @@ def render(
         _shade(frame, silence) if silence is not None else "",
         _bars(frame, series),
         _gap_name(frame, silence) if silence is not None else "",
+        *(_unlabelled(frame, mark) for mark in ordered[:-LABELS_MAX]),
         *(_label(frame, label) for label in labels),
         *(_band(frame, HEIGHT + number * _BAND, band) for number, band in enumerate(bands)),
         "</svg>",
@@ -164,6 +169,15 @@ def _label(frame: PlotFrame, label: PlacedLabel) -> str:
     return (
         f'<line class="mark {kind}" x1="{label.x:.1f}" y1="{y - 10:.1f}" x2="{label.x:.1f}" y2="{_BOTTOM}"/>\n'
         + text_at(x, y, label.text, f"label {kind}", "end" if label.is_left else "start")
+    )
+
+
+def _unlabelled(frame: PlotFrame, mark: ChartMark) -> str:
+    """Draw an event's line alone. A browser shows the name when the pointer is on it."""
+    x = frame.x(mark.at_s)
+    return (
+        f'<line class="mark {mark.kind}" x1="{x:.1f}" y1="{frame.top:.1f}" x2="{x:.1f}" y2="{_BOTTOM}">'
+        f"<title>{escape(mark.label)} · {mark.at_s:.2f} s</title></line>"
     )
 
 

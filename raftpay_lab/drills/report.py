@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 import raftpay
 from raftpay.local.timeline import ACTION, ClusterEvent, event_order
+from raftpay_lab.charts.throughput_chart import LABELS_MAX
 from raftpay_lab.charts.timeline import (
     Ack,
     Band,
@@ -34,8 +35,6 @@ FORMAT_VERSION: Final = 1
 # If the ledger could not be read at all, the report gets a failed finding with this text as its claim.
 NOT_CHECKED: Final = "the ledger could be checked"
 _BUCKETS_MAX: Final = 200
-# The chart labels at most this many events, because more labels would crowd out the plot.
-_EVENT_MARKS_MAX: Final = 8
 
 
 class RecoveryTimes(Struct, frozen=True, kw_only=True):
@@ -261,11 +260,11 @@ def conclude(drill_log: DrillLog) -> DrillReport:
 
 
 def _event_marks(events: Sequence[ClusterEvent], end_s: float) -> list[ChartMark]:
-    """Return chart marks for the tester's latest actions, and for the elections too if there is room."""
+    """Return chart marks for all the tester's actions, and for the elections too if there is room for their labels."""
     shown = [event for event in events if 0 <= event.time_s <= end_s]
     marks = [ChartMark(MarkKind.STARTED, one.time_s, one.text.partition(":")[0]) for one in shown if one.kind == ACTION]
     elected = [ChartMark(MarkKind.ELECTED, one.time_s, f"{one.node} elected") for one in shown if one.kind == "elected"]
-    return marks + elected if len(marks + elected) <= _EVENT_MARKS_MAX else marks[-_EVENT_MARKS_MAX:]
+    return marks + elected if len(marks + elected) <= LABELS_MAX else marks
 
 
 def _fault_bands(faults: Sequence[InjectedFault | GrayCase]) -> list[Band]:

@@ -137,7 +137,7 @@ def _grouped(amount: str) -> str:
 def _figures(report: DrillReport) -> Iterator[str]:
     recovery = report.recovery
     yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
-    yield _figure(lost_count(report), f"acknowledged payments {lost_words(report)}")
+    yield _figure(lost_count(report), f"acknowledged payments {lost_words(report)}", is_bad=_has_loss(report))
     if report.drill == "load":
         yield _figure(f"{sum(event.kind == 'elected' for event in report.events):,}", "leaders elected")
     elif recovery is None:
@@ -148,8 +148,13 @@ def _figures(report: DrillReport) -> Iterator[str]:
     yield _figure(f"{report.acknowledged:,}", "payments acknowledged")
 
 
-def _figure(value: str, name: str) -> str:
-    return f"<div><strong>{value}</strong><span>{name}</span></div>"
+def _has_loss(report: DrillReport) -> bool:
+    """Return whether acknowledged payments are, or may be, missing at the end of the drill."""
+    return lost_count(report) != "0" and lost_words(report) == "lost"
+
+
+def _figure(value: str, name: str, *, is_bad: bool = False) -> str:
+    return f"<div{' class=bad' if is_bad else ''}><strong>{value}</strong><span>{name}</span></div>"
 
 
 def _picture(report: DrillReport) -> str:
@@ -185,7 +190,8 @@ def _tables(report: DrillReport) -> Iterator[str]:
             ),
             ("Lost", lost_count(report), amounts(report.lost), _lost(report)),
         ]
-        yield _table("Payments", ("", "count", "sum", ""), affected, numbers=(1, 2))
+        moods = ("", "bad" if _has_loss(report) else "")
+        yield _table("Payments", ("", "count", "sum", ""), affected, numbers=(1, 2), row_classes=moods)
     if report.strikes:
         yield _table(
             "Faults", ("kind", "times", "longest time without payments", ""), list(_strikes(report)), numbers=(1, 2)
@@ -201,7 +207,8 @@ def _tables(report: DrillReport) -> Iterator[str]:
 def _checks(report: DrillReport) -> str:
     rows = [(finding.claim, "yes" if finding.is_good else "NO", finding.found) for finding in report.findings]
     rows += [(name, "", nodes) for name, nodes in unchecked_nodes(report)]
-    return _table("What was checked", ("", "holds", "found"), rows)
+    moods = ["" if finding.is_good else "bad" for finding in report.findings]
+    return _table("What was checked", ("", "holds", "found"), rows, row_classes=moods)
 
 
 def _timeline(report: DrillReport) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from raftpay.admin.drill_history import read_drill_history
 from raftpay.errors import ConfigError, LocalClusterError
-from raftpay_lab.charts.timeline import Ack, TimeSpan
+from raftpay_lab.charts.timeline import Ack, ChartMark, MarkKind, TimeSpan
 from raftpay_lab.drills.report import DrillLog, DrillReport, InjectedFault, LedgerSize, PaymentSums, conclude
 from raftpay_lab.drills.report_page import render_page
 from raftpay_lab.drills.runner import CLUSTERS_NAME, PAGE_NAME, run_drill
@@ -145,3 +145,23 @@ def test_strikes_are_shown_by_kind() -> None:
 
     assert [(band.name, band.spans) for band in report.bands] == [("kill", [TimeSpan(1.0, 2.0), TimeSpan(3.0, 4.0)])]
     assert "<td>kill</td><td class=number>2</td><td class=number>90 ms</td>" in render_page(report)
+
+
+def test_a_loss_and_a_failed_check_are_red_and_nothing_else_is() -> None:
+    drill_log = course_of_a_loss()
+    drill_log.findings = [GOOD, DrillFinding("nothing is paid twice", False, "one was")]
+    clean = course_of_a_loss()
+    clean.lost = PaymentSums(0, {})
+    red = re.compile(r'<(?:div|tr) class="?bad"?><\w+>([^<]*)')
+
+    assert red.findall(render_page(conclude(drill_log))) == ["20", "Lost", "nothing is paid twice"]
+    assert red.findall(render_page(conclude(clean))) == []
+
+
+def test_the_chart_marks_every_fault_although_it_labels_only_the_last() -> None:
+    marks = [ChartMark(MarkKind.STARTED, float(number), f"fault {number:02}") for number in range(12)]
+
+    page = render_page(msgspec.structs.replace(conclude(course_of_a_loss()), marks=marks))
+
+    assert re.findall(r"<title>(fault \d+)", page) == [mark.label for mark in marks[:4]]
+    assert re.findall(r'">(fault \d+)', page) == [mark.label for mark in marks[4:]]
