@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Final
 import click
 
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
+from raftpay_cli.short_help import ShortHelpCommand, common_options, page
 
 # For each command, the options that name its target. Giving one twice with different values is an error.
 SUBJECT_OPTIONS: Final = {
@@ -162,7 +163,7 @@ def global_options() -> list[click.Parameter]:
     ]
 
 
-class CliCommand(click.Command):
+class CliCommand(ShortHelpCommand):
     """A click command that also accepts the global options, such as --json and --config."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -182,7 +183,7 @@ class CliCommand(click.Command):
         return rest
 
 
-class CliGroup(click.Group):
+class CliGroup(ShortHelpCommand, click.Group):
     """A click group whose commands accept the global options. It suggests a correction for a mistyped command."""
 
     command_class = CliCommand
@@ -194,6 +195,15 @@ class CliGroup(click.Group):
         rest = super().parse_args(ctx, list(args))
         check_repeats(ctx, args)
         return rest
+
+    def short_page(self, context: click.Context) -> str:
+        rest = f"`{context.command_path} COMMAND -h` explains one. `--help` says more."
+        return page(context, self._short_lists(context), rest)
+
+    def _short_lists(self, context: click.Context) -> dict[str, list[tuple[str, str]]]:
+        return {
+            "Commands": [(name, self.commands[name].get_short_help_str(60)) for name in self.list_commands(context)]
+        }
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -217,9 +227,13 @@ class DefaultCommandGroup(CliGroup):
     default_command: str
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and args[0] not in self.commands and args[0] != "--help":
+        if args and args[0] not in self.commands and args[0] not in ("--help", "-h"):
             args = [self.default_command, *args]
         return super().parse_args(ctx, args)
+
+    def _short_lists(self, context: click.Context) -> dict[str, list[tuple[str, str]]]:
+        default = click.Context(self.commands[self.default_command], context, self.default_command)
+        return {"Common options": common_options(default), **super()._short_lists(context)}
 
 
 def data_option(function: Callable[..., int]) -> Callable[..., int]:

@@ -24,6 +24,7 @@ from raftpay.errors import RaftpayError
 from raftpay_cli.command import CliGroup, global_options
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.settings import CliSettings
+from raftpay_cli.short_help import NoCommandError, page
 from raftpay_cli.streams import error_text, printable, secure, write_error_of
 
 if TYPE_CHECKING:
@@ -84,6 +85,11 @@ SECTIONS: Final = {
     },
 }
 COMMANDS: Final = {name: line for section in SECTIONS.values() for name, line in section.items()}
+# What `raftpay` alone and `raftpay -h` list.
+FIRST_COMMANDS: Final = {
+    "Try it": ("up", "account", "transfer", "history", "local", "down"),
+    "Run it": ("init", "status", "doctor", "member", "access", "backup"),
+}
 # Maps a command to its module, if the two names differ. The package is the command's section in SECTIONS.
 _MODULES: Final = {
     "holds": "transfer_lists",
@@ -212,6 +218,15 @@ class RootGroup(CliGroup):
         assert isinstance(command, click.Command), f"{module}.{cmd_name} is no command"
         return command
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args and not ctx.resilient_parsing:
+            raise NoCommandError(ctx)
+        return super().parse_args(ctx, args)
+
+    def short_page(self, context: click.Context) -> str:
+        lists = {title: [(name.ljust(8), COMMANDS[name]) for name in names] for title, names in FIRST_COMMANDS.items()}
+        return page(context, lists, f"`raftpay COMMAND -h` explains one. `raftpay --help` lists all {len(COMMANDS)}.")
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
         for title, commands in SECTIONS.items():
@@ -243,6 +258,5 @@ root = click.version_option(
         name="raftpay",
         help="A payments ledger replicated on three or five nodes by Raft. To try it, run `raftpay up`.",
         params=global_options(),
-        no_args_is_help=True,
     )
 )

@@ -1,0 +1,83 @@
+"""The help that fits on one screen: `raftpay` alone, and `-h` on any command. `--help` is click's, and complete."""
+
+import inspect
+from collections.abc import Mapping
+from typing import Final
+
+import click
+
+# What `-h` shows for commands with many options. For the other commands it shows all but the global ones.
+COMMON_OPTIONS: Final = {
+    "account create": ("--no-overdraft", "--overdraft-limit", "--reference", "--metadata"),
+    "account load": ("--check", "--map", "--report"),
+    "transfer create": ("--id", "--reference", "--pending", "--post", "--void", "--reverse"),
+    "transaction create": ("--leg", "--id", "--reference", "--pending"),
+    "pay": ("--check", "--map", "--run", "--report"),
+    "history": ("--from", "--to", "--limit", "--format"),
+    "export": ("--to", "--until", "--from", "--identity"),
+    "up": ("--nodes", "--data", "--detach", "--http-port", "--webhook"),
+    "init": ("--cluster", "--node", "--backup", "--gateway", "--token"),
+    "serve": ("--listen", "--workers", "--tls-cert", "--tls-key"),
+    "access add": ("--role", "--accounts", "--expires", "--output"),
+    "restore": ("--from", "--identity", "--dry-run", "--copy", "--before"),
+    "reconcile": ("--old", "--identity", "--apply", "--dry-run"),
+    "drill system": ("--seed", "--unattended", "--synchronous", "--out"),
+    "bench run": ("--seconds", "--batch", "--payers", "--rate"),
+    "sim": ("--seed", "--seeds", "--for", "--trace"),
+}
+
+
+def page(context: click.Context, lists: Mapping[str, list[tuple[str, str]]], last_line: str) -> str:
+    """Return the command's usage and first paragraph, the lists under their titles, and the way to the rest."""
+    formatter = context.make_formatter()
+    context.command.format_usage(context, formatter)
+    formatter.write_paragraph()
+    with formatter.indentation():
+        formatter.write_text(inspect.cleandoc(context.command.help or "").partition("\n\n")[0])
+    for title, rows in lists.items():
+        if rows:
+            with formatter.section(title):
+                formatter.write_dl(rows)
+    formatter.write_paragraph()
+    formatter.write_text(last_line)
+    return formatter.getvalue().rstrip("\n")
+
+
+def common_options(context: click.Context) -> list[tuple[str, str]]:
+    """Return the help rows of the command's common options. A required option is always among them."""
+    common = COMMON_OPTIONS.get(context.command_path.partition(" ")[2])
+    # Only the global options keep their values from the command.
+    own = [one for one in context.command.params if isinstance(one, click.Option) and one.expose_value]
+    shown = [one for one in own if common is None or one.required or one.opts[0] in common]
+    return [row for option in shown if (row := option.get_help_record(context))]
+
+
+class ShortHelpCommand(click.Command):
+    """A click command or group that also takes `-h`."""
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        return [*super().get_params(ctx), _SHORT_HELP_OPTION]
+
+    def short_page(self, context: click.Context) -> str:
+        rest = f"`{context.command_path} --help` has the details and all options."
+        return page(context, {"Common options": common_options(context)}, rest)
+
+
+class NoCommandError(click.exceptions.NoArgsIsHelpError):
+    """The usage error of a call without arguments, which shows the short help."""
+
+    def format_message(self) -> str:
+        assert isinstance(self.ctx.command, ShortHelpCommand)
+        return self.ctx.command.short_page(self.ctx)
+
+
+def _show(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        assert isinstance(context.command, ShortHelpCommand)
+        click.echo(context.command.short_page(context))
+        context.exit()
+
+
+_SHORT_HELP_OPTION: Final = click.Option(
+    ["-h"], is_flag=True, is_eager=True, expose_value=False, callback=_show, help="Show the short help and exit."
+)
