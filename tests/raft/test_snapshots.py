@@ -225,6 +225,26 @@ def test_7_a_ledger_in_doubt_replaces_a_damaged_snapshot_once_no_others_are_left
     assert lab.members["n2"].applied == lab.members["n3"].applied == lab.members["n1"].applied
 
 
+def test_a_request_is_not_served_by_a_snapshot_that_began_before_it(lab: Lab) -> None:
+    lab.elect("n1")
+    write(lab, 3)
+    member, waiting = lab.members["n1"], []
+    lab.run_steps = lambda steps, done: waiting.append((steps, done))
+    member.snapshots.request("a test needs it")
+    write(lab, 3)
+    assert member.snapshots.is_writing
+    damaged_index = member.engine.applied_index
+
+    member.snapshots.compact_past(damaged_index)
+    lab.run_steps = run_at_once
+    for steps, done in waiting:
+        run_at_once(steps, done)
+    lab.run_s(1)
+
+    assert member.snapshots.index >= damaged_index
+    assert not member.snapshots.has_gap
+
+
 def test_7_the_last_ledger_in_doubt_is_not_written_while_the_disk_has_an_older_one(lab: Lab) -> None:
     leave_behind(lab)
     write(lab, 1)

@@ -108,6 +108,9 @@ class Snapshotter:
         # Why a snapshot is needed however short the log is, or None. It is taken at `not_before_s` at the earliest.
         self._requested_for: str | None = None
         self.not_before_s = float("-inf")
+        # The applied index at the latest tick, and at the latest request. An earlier snapshot does not serve a request.
+        self._applied_index = 0
+        self._requested_index = 0
         # Returns whether a snapshot would move much of the state into table files. It is then taken without delay.
         self.is_worthwhile: Callable[[], bool] = lambda: False
 
@@ -135,6 +138,7 @@ class Snapshotter:
     def request(self, reason: str) -> None:
         """Have a snapshot taken as soon as an entry after the newest one is applied. The log says why."""
         self._requested_for = self._requested_for or reason
+        self._requested_index = self._applied_index
 
     @property
     def is_wanted(self) -> bool:
@@ -146,6 +150,7 @@ class Snapshotter:
 
         One is due if it was requested, if the log has grown enough, or if it would move much into table files.
         """
+        self._applied_index = applied_index
         self.compaction.tick(now_s)
         if self.store.is_sweep_due and not self.is_writing:
             self._sweep()
@@ -208,7 +213,8 @@ class Snapshotter:
                 logger.info("a snapshot was requested because %s", self._requested_for)
                 self.compaction.pinned = None  # Stop offering the older snapshot, which may be corrupt.
             self._retry_bytes = 0
-            self._requested_for = None
+            if index >= max(self._requested_index, self.compaction.damaged_index):
+                self._requested_for = None
             self._adopt(written.info)
             # A table file may have been found damaged just after this snapshot chose to build on it.
             damaged = self.store.tables.damaged - self.store.tables.in_use
