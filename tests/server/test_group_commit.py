@@ -9,6 +9,7 @@ import pytest
 
 from raftpay.ledger import (
     BATCH_EVENTS_MAX,
+    AuditEvent,
     Command,
     CreateAccountResult,
     CreateTransferResult,
@@ -22,7 +23,7 @@ from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.group_commit import OVERTAKING_MAX
 from raftpay.server.writes.proposer import ROUND_TRIP_STEP_US
-from raftpay.server.writes.requests import check_create_transfers
+from raftpay.server.writes.requests import check_create_transfers, check_single_request
 from tests.server.cluster import Cluster, run_scenario, until
 from tests.server.test_calls import Collected
 
@@ -180,6 +181,26 @@ def test_a_full_batch_is_accepted_and_one_event_more_is_not(run_cluster: RunClus
 
             assert results == bytes(BATCH_EVENTS_MAX)
             assert refused == ("too_large", "events: found 8191, expected at most 8190 in one request")
+
+    run_scenario(scenario)
+
+
+def test_a_request_that_has_outgrown_a_log_entry_is_refused(run_cluster: RunCluster) -> None:
+    """A replay is encoded again for the log, with the default fields that its sender may have left out."""
+
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            connection = Collected()
+            call = RpcCall(connection, 1)
+            too_large = AuditEvent("admin", "x" * leader.raft.options.entry_bytes_max)
+
+            leader.service.group_commit.submit(call, check_single_request(too_large), is_single=True)
+
+            await until(lambda: not call.is_open)
+            assert connection.only().error.code == "too_large"
+            await client.create_accounts("alice")
 
     run_scenario(scenario)
 

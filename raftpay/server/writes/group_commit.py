@@ -10,8 +10,9 @@ and this module decides when it leaves. In this order:
 5. Overtaking: small writes go ahead of the large ones of other connections, OVERTAKING_MAX times in a row.
 6. Last checks: this node still takes writes, and `_try_refuse` has no reason against the write.
 
-proposer.py then puts the batch into the log and distributes its results. Throughout, the writes of a connection keep
-their order, and only a write that was proposed can end with an unknown outcome.
+proposer.py then puts the batch into the log and distributes its results, to which write_replies.py may add records.
+Throughout, the writes of a connection keep their order, and only a write that was proposed can end with an unknown
+outcome. A write's deadline begins in this queue, so its time in admission.py does not count.
 """
 
 import asyncio
@@ -29,6 +30,7 @@ from raftpay.server.protection import HostPort
 from raftpay.server.rpc.calls import (
     DISK_FULL,
     OVERLOADED,
+    TOO_LARGE,
     UNAVAILABLE,
     UNKNOWN,
     UNSUPPORTED,
@@ -65,6 +67,7 @@ TARGET_ENDED: Final = (
     "a transfer that this request targets has just changed, and this node may lack its history. Nothing was written: "
     "send it again, with the same ids"
 )
+OUTGROWN: Final = "this request takes {} bytes in the log, expected at most {}. Nothing was written: send less at once"
 NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by themselves once space is freed"
 
 
@@ -141,6 +144,7 @@ class GroupCommit:
     ) -> None:
         self._events_max, self._limits = config.commit.command_events_max, config.limits
         self._raft, self._machine, self._lifecycle = replica.raft, replica.machine, lifecycle
+        self._batch_bytes_max = replica.raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
         self._loop = asyncio.get_running_loop()
         self._queue = WriteQueue(
             size_bytes_max=config.limits.queue_bytes_max,
@@ -217,6 +221,9 @@ class GroupCommit:
         assert not self._is_closed, "`close` refuses the writes that have not reached the queue"
         call, limits = write.call, self._limits
         write.request = with_caller(write.request, call.caller.recorded_name)
+        if write.request.size_bytes > self._batch_bytes_max:
+            call.refuse(TOO_LARGE, OUTGROWN.format(write.request.size_bytes, self._batch_bytes_max))
+            return
         if not self._queue.has_room(call, write.request):
             call.refuse(
                 OVERLOADED,
@@ -291,7 +298,7 @@ class GroupCommit:
         version = self.proposer.version
         full_disk_reason = self.proposer.full_disk_reason()
         batch = []
-        for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
+        for write in take(events_max, self._batch_bytes_max):
             assert write.call.is_open, "a write that has its answer must not reach the log"
             if not self._try_refuse(write, version, full_disk_reason):
                 batch.append(write)
