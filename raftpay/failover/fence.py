@@ -23,7 +23,7 @@ from raftpay.backup.clocks import LeaseTime, LoopTime
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.target import BackupTarget
-from raftpay.backup.worker import sleep_unless
+from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.protocol.relays import ClusterLease
@@ -75,6 +75,8 @@ class Fence(ABC):
         self._raft = target.replica.raft
         self._machine = target.replica.machine
         self._worker = target.new_worker()
+        # Runs the checks that clients ask for, so that they cannot delay a poll.
+        self._client_worker = StoreWorker(target.replica, target.environment.threads)
         self._succession = Succession.UNKNOWN
         self._successor_id: int | None = None
         self._term: _PolledTerm | None = None
@@ -185,7 +187,7 @@ class Fence(ABC):
                 raise StorageError("another cluster has taken over this ledger")
 
         await self._shipping.wait_covered(index)
-        await self._worker.run(look)
+        await self._client_worker.run(look)
 
     # ---- polling
 
@@ -195,6 +197,7 @@ class Fence(ABC):
 
     async def stop(self) -> None:
         await self._worker.stop()
+        await self._client_worker.stop()
 
     async def _rest(self) -> None:
         await sleep_unless(max(0.0, self._interval_s - self._clocks.waited_s(self._round_began)), self._is_awaited)
@@ -202,10 +205,11 @@ class Fence(ABC):
     def _is_due(self) -> bool:
         """Return whether to poll the target for a successor, which the leader of an open ledger always does.
 
-        A follower polls once, so that it can lead later even if the target is down then. It also polls while an entry
-        waits for the synchronous backup: after a takeover, the entry that closes the ledger waits forever.
+        A follower polls until it has a clear answer, so that it can lead later even if the target is down then. It also
+        polls while an entry waits for the synchronous backup: after a takeover, the closing entry waits forever.
         """
-        is_due = self._raft.role == "leader" or not self.has_looked or self._raft.gate.is_holding
+        is_unsure = self._succession in (Succession.UNKNOWN, Succession.UNREADABLE)
+        is_due = self._raft.role == "leader" or is_unsure or self._raft.gate.is_holding
         return self._target.is_used and self._machine.epoch.is_open and is_due
 
     def _is_awaited(self) -> bool:

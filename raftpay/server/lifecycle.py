@@ -173,9 +173,12 @@ class Lifecycle:
     def may_acknowledge(self) -> bool:
         """Return whether a committed write can be acknowledged. It cannot once another cluster may have taken over.
 
-        Leadership is not checked, because a write stays committed even if this node has stopped leading since.
+        Leadership is not checked, because a write stays committed even if this node has stopped leading since. Nor is
+        the fence of a ledger that has yet to be opened, which takes no payments and only revokes access.
         """
-        return self._fence is None or self._fence.may_acknowledge()
+        epoch = self._machine.epoch
+        is_unopened = not epoch.is_open and not epoch.successor
+        return self._fence is None or is_unopened or self._fence.may_acknowledge()
 
     def closed_error(self) -> LedgerClosedError:
         """Return the error for a write that had no effect, because the ledger was not open when it was applied."""

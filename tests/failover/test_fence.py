@@ -15,10 +15,14 @@ from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
 from raftpay.failover import fence
 from raftpay.failover.takeover import longest_lease_s
-from raftpay.ledger import Transfer
+from raftpay.ledger import Access, AuditEvent, Transfer
+from raftpay.replica.epochs import Epoch
 from raftpay.server.node import Node
+from raftpay.server.rpc.rpc_calls import RpcCall
+from raftpay.server.writes.requests import check_single_request
 from tests.backup.test_log_shipper import pay
 from tests.server.cluster import Client, Cluster, backup_to, run_scenario, until
+from tests.server.test_calls import Collected
 from tests.server.test_recovery_operations import RunCluster, target
 
 __all__ = ["target"]
@@ -158,6 +162,75 @@ def test_a_lease_that_the_target_loses_is_known_all_the_same_and_written_again(
         assert (
             longest_lease_s(BackupRepository(store), "test", own, SuccessorRecord(store, "test", own).promises()) > 30
         )
+
+    run_scenario(scenario)
+
+
+def test_every_node_recovers_when_an_unreadable_record_of_a_successor_is_removed(
+    run_cluster: RunCluster, target: Path
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            await begun(cluster, target)
+            await until(lambda: list(target.glob("end-*")))
+            await close_all(cluster)
+            record = next(target.glob("end-*")) / "heir"
+            record.write_bytes(b"not a record")
+            await cluster.start()
+            await until(lambda: all(node.fence.is_over for node in cluster.nodes.values()))
+
+            record.unlink()
+
+            await until(lambda: not any(node.fence.is_over for node in cluster.nodes.values()))
+
+    run_scenario(scenario)
+
+
+def test_a_hung_wait_for_the_backup_does_not_delay_the_polls(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began, answers = threading.Event(), threading.Event()
+
+    def hang(*_: object) -> list:
+        began.set()
+        answers.wait(60)
+        return []
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}lease_s = 30\n") as cluster:
+            leader, _ = await begun(cluster, target)
+            monkeypatch.setattr("raftpay.backup.worker._PATIENCE_S", 3600.0)
+            monkeypatch.setattr(BackupRepository, "newest_states", hang)
+            waiting = asyncio.create_task(leader.fence.wait_until_backed_up(leader.raft.applied_index))
+            await until(began.is_set)
+
+            SuccessorRecord(FolderStore(target), "test", leader.raft.bootstrap_id).claim(7)
+
+            await until(lambda: leader.fence.is_over)
+            assert not waiting.done()
+            waiting.cancel()
+            answers.set()
+
+    run_scenario(scenario)
+
+
+def test_an_unopened_ledger_acknowledges_without_having_polled(run_cluster: RunCluster, target: Path) -> None:
+    """It takes no payment and never polls, but an admin can revoke access that the restore has brought back."""
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}lease_s = 2\n") as cluster:
+            leader, _ = await begun(cluster, target)
+            machine = leader.replica.machine
+            machine.epoch = Epoch().restored(1, lineage=0, index=1, time=1)
+            await until(lambda: not leader.fence.may_acknowledge())
+            connection = Collected()
+            call = RpcCall(connection, 1)
+
+            revocation = check_single_request(AuditEvent("admin", "remove_access thief", Access("thief", "")))
+            leader.service.epoch_changer.change(call, revocation, machine.epoch)
+
+            await until(lambda: not call.is_open)
+            assert connection.only().error is None
 
     run_scenario(scenario)
 
