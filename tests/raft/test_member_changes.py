@@ -158,6 +158,21 @@ def test_a_majority_of_the_members_must_store_an_entry_however_few_vote(clock: C
     assert engine.replication.missing_copies() == []
 
 
+def test_a_member_is_not_removed_while_the_others_have_too_few_disks_without_it(clock: Clock) -> None:
+    lab = Lab(clock, size=5)
+    engine = lab.elect("n1")
+    demote(lab, "n4")
+    demote(lab, "n5")
+    lab.run_s(3.0)
+
+    with pytest.raises(MembershipError, match="needs 3 disks, and only n1, n2 can store it"):
+        engine.changes.remove("n3", lambda *_: None)
+
+    lab.propose(b"money")
+    lab.settle()
+    assert lab.acknowledged == [b"money"]
+
+
 def test_a_new_node_that_has_not_caught_up_does_not_raise_the_majority(lab: Lab) -> None:
     engine = lab.elect("n1")
     add(lab, "n4")

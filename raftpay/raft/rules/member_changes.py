@@ -21,6 +21,7 @@ from raftpay.raft.configurations import (
     encode_members,
     intended_voters,
     is_joining,
+    regular_members,
     updated_from_hellos,
     voters,
     with_member,
@@ -129,6 +130,14 @@ class MemberChanges:
             raise MembershipError(
                 f"without {name}, {count} voters are left, of which only {reached} can be reached and have their "
                 "data: the cluster would lose its majority. Bring one of the others back first"
+            )
+        copies_min = len(regular_members(left)) // 2 + 1
+        unable = self._replication.unable_followers()
+        able = [other for other in left if other not in unable]
+        if copies_min > max(count // 2 + 1, len(able)):
+            raise MembershipError(
+                f"without {name}, a payment needs {copies_min} disks, and only {', '.join(able)} can store it now. "
+                "First bring back the members that are down or being refilled, or remove those"
             )
         if self._membership.history.is_partial and not self._membership.history.complete_among(left):
             raise MembershipError(

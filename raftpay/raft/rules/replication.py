@@ -153,13 +153,17 @@ class Replication:
         membership = self._membership
         if not membership.needs_learners:
             return []  # Without a majority of the voters, this node does not stay the leader.
-        horizon_s = self._now() - 2 * membership.timeouts.election_timeout_max_s
-        unable = [
+        unable = self.unable_followers()
+        return unable if 1 + len(self.followers) - len(unable) < membership.copies_min else []
+
+    def unable_followers(self) -> list[str]:
+        """Return the followers that cannot store a new entry now, because they are silent or need a snapshot first."""
+        horizon_s = self._now() - 2 * self._membership.timeouts.election_timeout_max_s
+        return [
             peer
             for peer, progress in self.followers.items()
             if peer not in self._state.reached or progress.heard_s < horizon_s or self.needs_snapshot(peer)
         ]
-        return unable if 1 + len(self.followers) - len(unable) < membership.copies_min else []
 
     def committed(self) -> int:
         """Return the new commit index, or 0 if the commit index cannot advance."""
