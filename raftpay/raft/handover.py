@@ -233,11 +233,14 @@ class Handover:
             better = [name for name, health in peers.items() if not health.has_lost_files]
         else:
             why = f"this node cannot apply entry {engine.applied_index + 1}"
-            history = engine.membership.history
-            better = [name for name in peers if not has_applied and history.has_up_to(name, engine.applied_index + 1)]
+            better = [] if has_applied else [name for name in peers if self._has_applied_more(name)]
         self._stuck_seconds = self._stuck_seconds + 1 if better and self._is_leading else 0
         if self._stuck_seconds >= _STUCK_SECONDS:
             self._ask_one_with_space(why, [name for name in self._successors(0) if name in better])
+
+    def _has_applied_more(self, peer: str) -> bool:
+        index = self._engine.applied_index + 1
+        return self._health.peers[peer].applied_index >= index or self._engine.membership.history.has_up_to(peer, index)
 
     def tick(self) -> None:
         """Check whether this leader has a reason to hand over, and start the handover if so."""

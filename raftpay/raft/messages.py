@@ -217,6 +217,8 @@ class HealthStats(Struct, frozen=True, array_like=True):
     target: TargetAccess | None = None
     # True if files that the node needs for a start were deleted, and it has not been able to replace them.
     has_lost_files: bool = False
+    # The last entry that the node has applied. It is 0 from 0.5.0, which tells that only if it has all history.
+    applied_index: Count = 0
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):

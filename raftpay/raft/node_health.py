@@ -168,6 +168,7 @@ class HealthMonitor:
             has_seen_target=self._host.has_seen_target(),
             target=self._host.target_access(),
             has_lost_files=self._host.has_lost_files(),
+            applied_index=self.history.applied_index(),
         )
         self._begin_second()
         for callback in self.on_second:

@@ -7,6 +7,7 @@ import pytest
 from raftpay.raft import handover
 from raftpay.raft.handover import Handover, TargetComparison
 from raftpay.raft.messages import HealthStats, TargetAccess
+from raftpay.raft.rules.history_copies import HistoryCopies
 
 
 def test_every_follower_is_asked_in_turn(monkeypatch) -> None:
@@ -22,6 +23,27 @@ def test_every_follower_is_asked_in_turn(monkeypatch) -> None:
         leader.cannot_serve("the disk is full")
 
     assert asked == ["n2", "n3", "n4", "n5", "n2"]
+
+
+@pytest.mark.parametrize(("applied_index", "expected"), [(7, []), (8, ["n2"])])
+def test_a_stuck_leader_asks_a_peer_that_has_applied_more_although_that_lacks_history(applied_index, expected) -> None:
+    asked, history = [], HistoryCopies(lambda: 0.0)
+    history.note("n2", 0)
+    engine = SimpleNamespace(
+        now=lambda: 0.0,
+        hand_over=asked.append,
+        full_disks=SimpleNamespace(blocking=[], followers=set()),
+        applied_index=7,
+        membership=SimpleNamespace(history=history),
+    )
+    health = SimpleNamespace(own=HealthStats(), peers={"n2": HealthStats(applied_index=applied_index)})
+    leader = Handover(engine, None, lambda _lacking_max: ["n2"], health, None)
+    leader._is_leading = True
+
+    for _ in range(3):
+        leader.hand_over_if_stuck()
+
+    assert asked == expected
 
 
 FAILING = [0] * 10
