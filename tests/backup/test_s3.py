@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -225,6 +226,27 @@ def test_a_request_whose_answer_is_lost_is_sent_again_long_before_its_timeout(
 
     assert CALLS[call](store) == usual
     assert hanging
+
+
+def test_a_slow_write_succeeds_although_its_repeats_conflict_with_it(
+    store: ObjectStore, scripted_s3: ScriptedS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(5):
+        store.put_new(f"log/{number}", b"one")
+    monkeypatch.setattr("raftpay.backup.stores.bucket._CONFLICT_PAUSES_S", ())
+    turns, has_conflicted = itertools.count(), threading.Event()
+
+    def conflict_with_the_first(_: Request) -> Reply | None:
+        if next(turns):
+            has_conflicted.set()
+            return error(409, "ConditionalRequestConflict")
+        assert has_conflicted.wait(30)
+        scripted_s3.is_closed.wait(0.3)
+        return None
+
+    scripted_s3.script = conflict_with_the_first
+
+    assert store.put_new("log/new", b"two")
 
 
 def test_silence_ends_small_requests_but_not_a_large_upload(

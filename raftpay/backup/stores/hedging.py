@@ -20,28 +20,33 @@ _Answer = TypeVar("_Answer")
 
 
 class HedgedRequests:
-    """Sends requests of one kind, which must be safe to repeat, and learns how long they take. It is thread-safe."""
+    """Sends requests of one kind, which must be safe to repeat, and learns how long they take. It is thread-safe.
 
-    def __init__(self) -> None:
+    `is_collision` tells the errors which mean only that the first attempt is still under way.
+    """
+
+    def __init__(self, is_collision: Callable[[Exception], bool] = lambda _: False) -> None:
+        self._is_collision = is_collision
         self._times_s: deque[float] = deque(maxlen=_TIMES_MAX)
 
     def send(self, request: Callable[[], _Answer]) -> _Answer:
         """Return the result, or raise the error, of the attempt that ends first. The other one is left to itself."""
         outcomes: queue.SimpleQueue[tuple[_Answer] | Exception] = queue.SimpleQueue()
 
-        def attempt() -> None:
+        def attempt(is_repeat: bool) -> None:
             try:
                 outcomes.put((request(),))
             except Exception as error:  # noqa: BLE001  the calling thread raises the error again
-                outcomes.put(error)
+                if not (is_repeat and self._is_collision(error)):
+                    outcomes.put(error)
 
         began_s = time.monotonic()
         late_s = self._late_s()
-        threading.Thread(target=attempt, daemon=True).start()
+        threading.Thread(target=attempt, args=(False,), daemon=True).start()
         while (outcome := _try_get(outcomes)) is None:
             if late_s is not None and time.monotonic() - began_s >= late_s:
                 late_s = None
-                threading.Thread(target=attempt, daemon=True).start()
+                threading.Thread(target=attempt, args=(True,), daemon=True).start()
         self._times_s.append(time.monotonic() - began_s)
         if isinstance(outcome, Exception):
             raise outcome

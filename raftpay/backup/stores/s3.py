@@ -77,7 +77,7 @@ class S3Requests:
         self._bucket, self._prefix = bucket, prefix
         self._clients: dict[tuple[bool, bool], S3Store] = {}
         self._usual = self._client(is_large=False, has_checksum=True)
-        self._puts = HedgedRequests()
+        self._puts = HedgedRequests(is_collision=lambda error: _failure(error).status == HTTPStatus.CONFLICT)
         self._gets = HedgedRequests()
         self._listings = HedgedRequests()
 
