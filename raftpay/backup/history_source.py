@@ -8,6 +8,7 @@ so a test copy needs no right to write.
 Nothing has to be reserved in the backup. Sealed files are in `history/`, from which expiry never removes anything.
 """
 
+import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
@@ -38,6 +39,8 @@ from raftpay.storage.snapshots import StateFile
 
 logger = logging.getLogger("raftpay.node")
 
+# A download is given up after this time, so that a peer can be asked. The time then doubles, so that a slow one ends.
+_PATIENCE_S: Final = 20.0
 _DAMAGE_ADVICE: Final = (
     "Put that object back from a copy or an earlier version of the backup, or copy {name} from a disk of the old "
     "cluster into this node's data directory. The node then goes on by itself"
@@ -114,6 +117,7 @@ class BackupSource:
         # Each download has its own thread, so that one request's latency does not delay the others.
         self._workers: list[StoreWorker] = []
         self._idle: list[StoreWorker] = []
+        self._patience_s = _PATIENCE_S
 
     @property
     def name(self) -> str:
@@ -135,13 +139,20 @@ class BackupSource:
             self._workers.append(StoreWorker(self._replica, self._environment.threads))
             self._idle.append(self._workers[-1])
         worker = self._idle.pop()
+        patience_s = self._patience_s
         try:
-            return await worker.run(partial(self._download, file))
+            async with asyncio.timeout(patience_s):
+                content = await worker.run(partial(self._download, file))
+        except TimeoutError:
+            self._patience_s = max(self._patience_s, 2 * patience_s)
+            await worker.stop()
+            raise StorageError(f"{file.name} has not arrived within {patience_s:g} s") from None
         except StorageError:
             self._objects = None
-            raise
-        finally:
             self._idle.append(worker)
+            raise
+        self._idle.append(worker)
+        return content
 
     def note_damaged(self, file: StateFile) -> None:
         """Do nothing. The file had the digest that the snapshot names, so another download would give the same."""
