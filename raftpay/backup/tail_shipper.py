@@ -26,7 +26,7 @@ from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.takeover_records import Promises
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import fork_message
-from raftpay.backup.worker import StoreWorker
+from raftpay.backup.worker import RepeatingWorker
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.log import log_line
 from raftpay.storage.journal import Entry
@@ -81,6 +81,8 @@ class TailShipper:
         self.problem = ""
         # True if that is because the target's log is not this cluster's, which no waiting can cure.
         self.has_found_fork = False
+        # True if this node's last attempt to store a block failed.
+        self.has_failed_to_store = False
         # When the latest listing began that showed the lease and no successor, or None before the first one.
         self.listed_at: LeaseTime | None = None
 
@@ -124,15 +126,17 @@ class TailShipper:
         terms = self._raft.term, self._replica.machine.synchronous_term
         return session is self._session and terms == (session.term, session.mode_term) and self._raft.role == "leader"
 
-    def _begin(self, work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]], session: _Session) -> None:
+    def _begin(
+        self, work: Callable[[RepeatingWorker, _Session], Coroutine[None, None, None]], session: _Session
+    ) -> None:
         task = asyncio.create_task(self._run(work, self._idle.pop(), session))
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
     async def _run(
         self,
-        work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]],
-        worker: StoreWorker,
+        work: Callable[[RepeatingWorker, _Session], Coroutine[None, None, None]],
+        worker: RepeatingWorker,
         session: _Session,
     ) -> None:
         try:
@@ -157,7 +161,7 @@ class TailShipper:
 
     # ---- finding the end of the target's log
 
-    async def _survey(self, worker: StoreWorker, session: _Session) -> None:
+    async def _survey(self, worker: RepeatingWorker, session: _Session) -> None:
         journal = self._replica.journal
         try:
             start, blocks = await worker.run(self._list)
@@ -214,7 +218,7 @@ class TailShipper:
 
     # ---- shipping and releasing
 
-    async def _ship_waiting(self, worker: StoreWorker, session: _Session) -> None:
+    async def _ship_waiting(self, worker: RepeatingWorker, session: _Session) -> None:
         journal = self._replica.journal
         while self._is_current(session) and session.next <= self._raft.commit_index:
             if session.next < journal.first_index:
@@ -228,10 +232,15 @@ class TailShipper:
                 session.early[entries[0].index] = entries[-1].index
                 self._release(session)
 
-    async def _store(self, worker: StoreWorker, entries: Sequence[Entry]) -> None:
-        await worker.run(self._target.block_writer(entries, is_tail=True))
+    async def _store(self, worker: RepeatingWorker, entries: Sequence[Entry]) -> None:
+        try:
+            await self._target.put(worker, entries, is_tail=True)
+        except StorageError:
+            self.has_failed_to_store = True
+            raise
+        self.has_failed_to_store = False
 
-    async def _may_release(self, worker: StoreWorker, session: _Session) -> bool:
+    async def _may_release(self, worker: RepeatingWorker, session: _Session) -> bool:
         """Look for a successor, and return whether the entries that were stored before this call may be applied."""
         lease_s = self._target.config.lease_s
         clocks = self._target.clocks

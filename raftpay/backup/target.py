@@ -12,7 +12,7 @@ from raftpay.backup.clocks import Clocks
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
 from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
-from raftpay.backup.worker import PaymentCalls, RepeatingWorker, StoreWorker
+from raftpay.backup.worker import PaymentCalls, RepeatingWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
 from raftpay.replica.replica import Replica
@@ -29,7 +29,7 @@ _ROUND_TRIPS_KEPT: Final = 3
 class BackupTarget:
     """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    Only the attributes, the properties, `new_worker`, `put` and `block_writer` may be used on the event loop. The other
+    Only the attributes, the properties, `new_worker` and `put` may be used on the event loop. The other
     methods block on the store, and raise the same errors as `open_backups`.
     """
 
@@ -42,7 +42,7 @@ class BackupTarget:
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
         self.payment_calls = PaymentCalls()
 
-    def new_worker(self) -> StoreWorker:
+    def new_worker(self) -> RepeatingWorker:
         """Return a worker for calls that payments may wait for. They must be safe to repeat."""
         return RepeatingWorker(self.replica, self.environment.threads, self.payment_calls)
 
@@ -94,11 +94,12 @@ class BackupTarget:
     def succession(self) -> SuccessorRecord:
         return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
-    async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
+    async def put(self, worker: RepeatingWorker, entries: Sequence[Entry], *, is_tail: bool = False) -> LogBlock:
         """Ship journal entries to the target as one log block. Raises StorageError."""
-        return await worker.run(self.block_writer(entries))
+        size_bytes = sum(len(entry.payload) for entry in entries)
+        return await worker.run(self._block_writer(entries, is_tail=is_tail), size_bytes=size_bytes)
 
-    def block_writer(self, entries: Sequence[Entry], *, is_tail: bool = False) -> Callable[[], LogBlock]:
+    def _block_writer(self, entries: Sequence[Entry], *, is_tail: bool) -> Callable[[], LogBlock]:
         """Return a blocking function that stores these journal entries as one block. Raises StorageError."""
         first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
         raft = self.replica.raft

@@ -16,8 +16,10 @@ logger = logging.getLogger("raftpay.node")
 _STEP_S: Final = 0.05
 # `lasting_problem` reports a failure only after this many seconds, so that a brief outage of the store is ignored.
 _LASTING_S: Final = 5.0
-# A call for which payments wait is first repeated after this time.
+# A call for which payments wait is first repeated after this time, plus what its upload takes at this rate. Repeats
+# would only make a narrow link slower.
 _PATIENCE_S: Final = 4.0
+_SLOW_BYTES_S: Final = 32 * 1024
 # Such a call counts as hung after twice the time of the longest one that has ended, but within these limits.
 _HUNG_S_MIN: Final = 10.0
 _HUNG_S_MAX: Final = 120.0
@@ -154,7 +156,8 @@ class RepeatingWorker(StoreWorker):
         self._threads = threads
         self._calls = calls
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run(self, work: Callable[[], T], *, size_bytes: int = 0) -> T:
+        """Run `work`, which uploads `size_bytes`, and return its result. Raises StorageError."""
         loop = asyncio.get_running_loop()
         outcome: asyncio.Future[T] = loop.create_future()
         replaced: list[StepRunner] = []
@@ -167,7 +170,8 @@ class RepeatingWorker(StoreWorker):
             _submit(self._thread, work, outcome)
             timer = loop.call_later(2 * waited_s, repeat, 2 * waited_s)
 
-        timer = loop.call_later(_PATIENCE_S, repeat, _PATIENCE_S)
+        patience_s = _PATIENCE_S + size_bytes / _SLOW_BYTES_S
+        timer = loop.call_later(patience_s, repeat, patience_s)
         _submit(self._thread, work, outcome)
         try:
             with self._calls.timed():

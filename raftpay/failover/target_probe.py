@@ -1,7 +1,8 @@
 """Probes the backup target from every node while the leader's payments wait for it.
 
 A probe does on a small scale what a leader must do: it looks for a successor, and stores an object. It fails while
-one of this node's real calls hangs. It has two uses:
+one of this node's real calls hangs, and for a while after its real uploads have failed although its probes passed.
+It has two uses:
 
 1. The nodes report their results to each other. All run the same probe, so the leader can tell whether another node
    would do better (raft/handover.py).
@@ -15,6 +16,7 @@ from typing import Final
 
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.stores.store import ObjectStore, part_name, parts_written_by
+from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.target import BackupTarget
 from raftpay.backup.worker import sleep_unless
 from raftpay.errors import StorageError
@@ -25,6 +27,10 @@ _INTERVAL_S: Final = 1.0
 # If payments still wait after this many good probes in a row, access is not the trouble. Probes then become rarer.
 _QUICK_PROBES_MAX: Final = 30
 _RARE_INTERVAL_S: Final = 10.0
+# A leader that cannot store a block although this many probes have passed stops trusting them for _DISTRUST_S. So if
+# the target refuses the blocks of all nodes, each is tried once in that time.
+_MISLEADING_PROBES_MAX: Final = 8
+_DISTRUST_S: Final = 120.0
 # The object is longer than a network packet, because some broken routes carry only short ones.
 _CONTENT: Final = bytes(4096)
 # A standby looks at the probes of this period, which is also the largest clock error that S3 accepts.
@@ -41,9 +47,10 @@ class TargetProbe:
 
     _is_awaited_here: Callable[[], bool]
 
-    def __init__(self, target: BackupTarget, shipping: LogShipper, fence: Fence) -> None:
+    def __init__(self, target: BackupTarget, shipping: LogShipper, tail: TailShipper, fence: Fence) -> None:
         self._target = target
         self._shipping = shipping
+        self._tail = tail
         self._fence = fence
         self._raft = target.replica.raft
         self._machine = target.replica.machine
@@ -52,6 +59,7 @@ class TargetProbe:
         self._began_s = 0.0
         self._passed_count = 0
         self._is_in_doubt = False
+        self._distrusted_until_s = 0.0
 
     def start(self, is_awaited: Callable[[], bool]) -> None:
         """`is_awaited` returns whether this node leads, and its payments wait for the target."""
@@ -99,7 +107,10 @@ class TargetProbe:
         if not self._target.config.lease_s and not self._machine.synchronous_term:
             # Such a leader needs nothing more from the target once it has seen it.
             return self._fence.has_seen_target
-        if self._target.payment_calls.has_hung_call:
+        if self._tail.has_failed_to_store and self._passed_count >= _MISLEADING_PROBES_MAX and self._is_awaited_here():
+            self._distrusted_until_s = self._now_s() + _DISTRUST_S
+        is_distrusted = self._tail.has_failed_to_store and self._now_s() < self._distrusted_until_s
+        if is_distrusted or self._target.payment_calls.has_hung_call:
             return False
         return await self._worker.run(self._look_and_store)
 

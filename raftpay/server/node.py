@@ -121,7 +121,7 @@ class Node:
             self.shipping, self.takeover = log_shipper.LogShipper(place, name), takeover.Takeover(place)
             self.tail = tail_shipper.TailShipper(place, self.shipping)
             self.fence = fence.fence_for(place, self.shipping, self.tail)
-            self.probe = target_probe.TargetProbe(place, self.shipping, self.fence)
+            self.probe = target_probe.TargetProbe(place, self.shipping, self.tail, self.fence)
         if config.standby is not None:
             from raftpay.failover import auto_promotion, standby  # noqa: PLC0415
 

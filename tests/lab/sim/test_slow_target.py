@@ -5,9 +5,11 @@ import itertools
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 
 import pytest
 
+from raftpay.backup.stores.bucket import S3ReplyError
 from raftpay.client.core import SILENCE_S_MAX
 from raftpay.config import LimitsConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown
@@ -21,7 +23,7 @@ from raftpay_lab.sim.scenarios.clients import ClientProcess
 from raftpay_lab.sim.settings import client_address
 from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay_lab.sim.world.node import leader_of
-from raftpay_lab.sim.world.object_store import EVERYONE, StoreCondition
+from raftpay_lab.sim.world.object_store import EVERYONE, SimRequests, StoreCondition
 from raftpay_lab.sim.world.runtime import SimSteps
 from tests.lab.sim.mutations.operators import Around, Skipped, taken_out
 from tests.lab.sim.test_self_promotion import ARMED, Sites
@@ -145,6 +147,35 @@ def test_a_leader_that_is_cut_off_hands_over_to_the_one_node_that_is_not(is_sync
         assert primary.longest_pause_s(18.0) < 10.0
         assert primary.leader is able
         assert primary.term == term + 1
+
+
+def refusing_tails(names):
+    """Refuse these nodes the blocks of the synchronous backup, but not their probes."""
+
+    def put(right, requests, name, data, **options):
+        if ".tail/" in name and requests._name in names:
+            raise S3ReplyError(HTTPStatus.FORBIDDEN, "AccessDenied")
+        right(requests, name, data, **options)
+
+    return taken_out([Around(SimRequests.put, put)])
+
+
+def test_a_leader_whose_probes_pass_but_whose_uploads_fail_hands_over():
+    with writing() as primary, refusing_tails([primary.leader.name]):
+        term = primary.term
+
+        assert primary.longest_pause_s(24.0) < 18.0
+        assert primary.term == term + 1
+
+
+def test_each_node_is_tried_once_if_the_uploads_of_all_fail():
+    with writing() as primary:
+        term = primary.term
+        with refusing_tails([member.name for member in primary.run.members]):
+            primary.run._wait(70.0)
+        assert primary.term == term + 2
+
+        assert primary.longest_pause_s(8.0) < 5.0
 
 
 def hanging(name, hung, *, is_lasting):
