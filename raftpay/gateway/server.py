@@ -112,7 +112,7 @@ class _Connection(web.RequestHandler):
             auto_decompress=False,
         )
         self._all, self._connections_max = gateway.connections, connections_max
-        self._is_reading_paused = False
+        self._was_ever_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -127,13 +127,13 @@ class _Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def pause_reading(self) -> None:
-        self._is_reading_paused = True
+        self._was_ever_paused = True
         super().pause_reading()
 
     def resume_reading(self, *arguments: bool, **options: bool) -> None:
         # aiohttp calls this twice for each body, and would run its parser again although nothing was paused.
-        if self._is_reading_paused:
-            self._is_reading_paused = False
+        # After a pause no call is skipped any more, because a pause at the end of one body takes effect in the next.
+        if self._was_ever_paused:
             super().resume_reading(*arguments, **options)
 
     def handle_error(

@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import time
+from http.client import HTTPResponse
 from pathlib import Path
 
 import pytest
@@ -128,3 +129,21 @@ def test_sigterm_answers_a_request_whose_body_is_late_and_a_long_poll(cluster):
 
         assert late.recv(4096).startswith(b"HTTP/1.1 201 Created\r\nConnection: close\r\n")
         assert process.wait(60) == 0
+
+
+def test_a_body_that_ends_just_as_its_chunks_pause_the_parser_does_not_hold_up_the_next_request(web):
+    body = b'{"currency": "EUR"}'
+    head = b"PUT /v1/accounts/chunked HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    # aiohttp pauses after 16,384 chunks. The end of the body must come in the same read, so this tries several times.
+    chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body.ljust(16_385))
+    chunked = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks + b"0\r\n\r\n"
+    ordinary = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+
+    with socket.create_connection(web.address, timeout=60) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+        for request in [chunked, ordinary] * 5:
+            connection.sendall(request)
+            with HTTPResponse(connection) as reply:
+                reply.begin()
+                assert reply.status in (200, 201)
+                reply.read()
