@@ -237,6 +237,19 @@ def _context(protocol: int, certificate: Path, *authorities: str, shows_certific
             f"{missing} does not exist: create certificates with `raftpay cert`, see docs/operate/access.md"
         ) from error
     except (OSError, ValueError) as error:
+        # OpenSSL does not say which of the two files it could not read.
+        for path in (reading, key) if reading == certificate else (reading,):
+            _check_readable(path)
         reason = error.reason if isinstance(error, ssl.SSLError) and error.reason else error
         raise ConfigError(f"{reading} cannot be used: {reason}. `raftpay cert` makes a new one") from error
     return context
+
+
+def _check_readable(path: Path) -> None:
+    try:
+        path.open("rb").close()
+    except OSError as error:
+        raise ConfigError(
+            f"{path} cannot be read: {error.strerror}. Expected a file that belongs to the user of this process: "
+            "see `ls -l`, and correct it with `chown`"
+        ) from error

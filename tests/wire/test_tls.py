@@ -293,6 +293,16 @@ def test_a_node_goes_on_with_its_certificates_until_new_ones_work(made: Path, tm
     assert node.expires_s < expired
 
 
+def test_a_key_that_cannot_be_read_is_named(made: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(made, tmp_path / "copy")
+    # A folder stands in for a file of another user, which root could read.
+    (folder / "node-n1.key").unlink()
+    (folder / "node-n1.key").mkdir()
+
+    with pytest.raises(ConfigError, match=r"node-n1\.key cannot be read"):
+        NodeTls("pay", "n1", folder / "node-n1.crt")
+
+
 def test_a_replaced_ca_is_believed_until_it_is_dropped(made: Path, tmp_path: Path) -> None:
     folder = tmp_path / "tls"
     shutil.copytree(made, folder)
