@@ -253,8 +253,15 @@ def log_format_option(function: Callable[..., int]) -> Callable[..., int]:
         type=click.Choice(["text", "json"]),
         default="text",
         envvar="RAFTPAY_LOG_FORMAT",
+        is_eager=True,
+        callback=_note_log_format,
         help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
     )(function)
+
+
+def _note_log_format(context: click.Context, _: click.Parameter, log_format: str) -> str:
+    context.ensure_object(CliSettings).logs_json = log_format == "json"
+    return log_format
 
 
 def lineage_option(function: Callable[..., int]) -> Callable[..., int]:

@@ -117,46 +117,52 @@ def run(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
     except (Exception, KeyboardInterrupt, SystemExit) as error:  # noqa: BLE001 - the end of the process
         has_failed = True
-        code = _explain(error)
+        code = _explain(error, logs_json=settings.logs_json)
+    report = _log_error if settings.logs_json else print_error
     problem = write_error_of(sys.stdout)
     if (done := settings.done) is not None:
         if problem is not None:
-            print_error(f"{done.what} Only the output was lost: {error_text(problem)}", label="Done:")
+            report(f"{done.what} Only the output was lost: {error_text(problem)}", label="Done:")
         elif has_failed:
-            print_error(f"{done.what} Only a later step failed", label="Done:")
+            report(f"{done.what} Only a later step failed", label="Done:")
         return done.code
     # A broken pipe is not an error: the reader has just stopped early, as in `raftpay history … | head`.
     if problem is None or problem.errno == errno.EPIPE:
         return code
-    print_error(f"the output could not be written: {error_text(problem)}")
+    report(f"the output could not be written: {error_text(problem)}")
     return code or ExitCode.NOT_WRITTEN
 
 
-def _explain(error: BaseException) -> ExitCode:
+def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
     """Print on stderr the error that ended the command, and return the matching exit code."""
+    report = _log_error if logs_json else print_error
     match error:
         case SystemExit(code=code) if os.environ.get("_RAFTPAY_COMPLETE"):
             # This is how click ends once it has printed a completion script or the completions of a word.
             return ExitCode.USAGE if code else ExitCode.OK
         case click.ClickException():
-            error.show()
+            if logs_json:
+                report(error.format_message())
+            else:
+                error.show()
             return ExitCode.USAGE
         case RaftpayError():
-            print_error(str(error))
+            report(str(error))
             return exit_code_of(error)
         case ModuleNotFoundError(name=str(name)) if not name.startswith("raftpay"):
-            print_error(
+            report(
                 f"this command needs {name}, which is not installed. Install raftpay with its server extra: "
                 "pip install '.[server]' in a clone, or pip install 'PATH.whl[server]' for a wheel"
             )
             return ExitCode.USAGE
         case click.Abort() | KeyboardInterrupt():
-            print_error("interrupted")
+            report("interrupted")
             return ExitCode.INTERRUPTED
-    traceback.print_exception(error)
-    print_error(
-        "this is a bug in raftpay; please report it. The command may have taken effect: check before you repeat it"
-    )
+    if logs_json:
+        report("".join(traceback.format_exception(error)))
+    else:
+        traceback.print_exception(error)
+    report("this is a bug in raftpay; please report it. The command may have taken effect: check before you repeat it")
     return ExitCode.OUTCOME_UNKNOWN
 
 
@@ -164,6 +170,16 @@ def print_error(message: str, *, label: str = "Error:") -> None:
     """Print a message on stderr, after a label that is red on a terminal."""
     shown = click.style(label, fg="red", bold=True) if _is_colourful() else label
     click.echo(f"{shown} " + printable(message, kept="\n"), err=True)
+
+
+def _log_error(message: str, *, label: str = "Error:") -> None:
+    """Print a message on stderr as a line of a JSON log."""
+    import logging  # noqa: PLC0415 - only a process that logs needs these
+
+    from raftpay.log import JsonFormatter  # noqa: PLC0415
+
+    record = logging.makeLogRecord({"name": "raftpay.cli", "levelname": "CRITICAL", "msg": f"{label} {message}"})
+    click.echo(JsonFormatter().format(record), err=True)
 
 
 def _is_colourful() -> bool:

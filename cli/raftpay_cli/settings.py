@@ -37,6 +37,8 @@ class CliSettings:
     is_json: bool = False
     # True with --local: reads are answered by one node from its own copy of the ledger, which can be stale.
     is_local: bool = False
+    # True with --log-format json: the error that ends the process is then a line of that log too.
+    logs_json: bool = False
     # What the command has changed so far. `mark_done` sets it.
     done: Done | None = None
 

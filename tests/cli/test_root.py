@@ -343,3 +343,15 @@ def test_the_shell_completes_a_word(words: str, offered: str) -> None:
 
 def test_a_word_that_people_try_leads_to_the_command_for_it() -> None:
     assert "did you mean 'access'?" in raftpay("token").stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [(["node", "run", "--name=n1", "--config=absent.toml"], "cannot be read"), (["serve", "--workers=x"], "--workers")],
+)
+def test_the_error_that_ends_a_json_log_is_json(words: list[str], said: str) -> None:
+    ended = raftpay(*words, "--log-format=json")
+
+    line = json.loads(ended.stderr)
+    assert (ended.exit_code, line["level"]) == (ExitCode.USAGE, "CRITICAL")
+    assert said in line["message"]
