@@ -330,15 +330,16 @@ class LocalCluster:
         """Remove the slowness that `slow` has injected into a node."""
         self.slow(name, HEALTHY)
 
-    def _other_copies(self, name: str, needed: int) -> list[str]:
-        """Return the other voters that follow one leader, on the same ledger as `name`. Wait for an election.
+    def _other_copies(self, names: Sequence[str], needed: int) -> list[str]:
+        """Return the other voters that follow one leader, on the same ledger as `names`. Wait for an election.
 
         A node without a leader does not count, because it may have been cut off and replaced as a voter. Nor does one
         that is still fetching history, but this waits for it too.
         """
         begun_s = time.monotonic()
         while True:
-            own, statuses = self.probe(name), [self.probe(other) for other in self.names if other != name]
+            own = next(filter(None, map(self.probe, names)), None)
+            statuses = [self.probe(other) for other in self.names if other not in names]
             voters = [one for one in statuses if one and one.is_voter]
             voters = [one for one in voters if own is None or own.founding_id in (0, one.founding_id)]
             copies = [one for one in voters if one.history is None]
@@ -348,6 +349,16 @@ class LocalCluster:
                 return found
             time.sleep(_POLL_S)
 
+    def check_wipe(self, names: Sequence[str]) -> None:
+        """Raise LocalClusterError unless a majority of the voters works without all of these nodes."""
+        needed = (len(self.names) - len(self.config.spares)) // 2 + 1
+        if len(others := self._other_copies(names, needed)) < needed:
+            raise LocalClusterError(
+                f"{', '.join(names)} {'was' if len(names) == 1 else 'were'} not wiped, because the ledger could be "
+                f"lost: {needed} other voters must have a leader and all history, found {', '.join(others) or 'none'}. "
+                "Start the others and let them catch up, or force it (--force)"
+            )
+
     def wipe(self, name: str, *, force: bool = False) -> None:
         """Kill a node if it runs, and delete its data, as if its disk were lost. `start_node` then starts it empty.
 
@@ -355,13 +366,8 @@ class LocalCluster:
         lost otherwise. `force` skips that check.
         """
         data = self.config.node(name).data
-        needed = (len(self.names) - len(self.config.spares)) // 2 + 1
-        if not force and len(others := self._other_copies(name, needed)) < needed:
-            raise LocalClusterError(
-                f"{name} was not wiped, because the ledger could be lost: {needed} other voters must have a leader "
-                "and all history, "
-                f"found {', '.join(others) or 'none'}. Start the others and let them catch up, or force it (--force)"
-            )
+        if not force:
+            self.check_wipe([name])
         if self.pid(name) is not None:
             self.kill(name)
         # Delete the directory only if it has a node's identity file, because the cluster file could name any path.

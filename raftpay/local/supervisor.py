@@ -227,13 +227,17 @@ class Supervisor:
             others = [name for name in peers or cluster.names if name not in names]
             message = f"{describe_cut(names, others, request.one_way)}. End that with `raftpay local heal`"
             return self._answer(node=names[0], message=message)
+        if request.action == "wipe" and not request.force:
+            cluster.check_wipe(names)
         done: list[str] = []
+        failures: list[str] = []
         for name in names:
             try:
                 done.append(self._do_to(name, request, leader))
             except LocalClusterError as error:
-                # Put the messages for the nodes that were already handled in front of the error.
-                raise LocalClusterError("\n".join([*done, str(error)])) from error
+                failures.append(str(error))
+        if failures:
+            raise LocalClusterError("\n".join([*failures, *(f"Done: {message}" for message in done)]))
         return self._answer(node=names[0], message="\n".join(done))
 
     def _resolve(self, nodes: Sequence[str], leader: str | None) -> list[str]:
@@ -280,7 +284,7 @@ class Supervisor:
                 # Name the nodes that are still slow, in case `cure leader` hit the wrong node after a leader change.
                 message += self._still_sick()
             case "wipe":
-                cluster.wipe(name, force=request.force)
+                cluster.wipe(name, force=True)  # `_do` has checked all the nodes together.
                 message = f"{name}{was} is down and its data is deleted; start it with `raftpay local start {name}`"
             case _:
                 message = self._start(name)

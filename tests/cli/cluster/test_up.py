@@ -202,6 +202,21 @@ def test_nodes_are_killed_paused_and_started_through_the_supervisor() -> None:
     assert "there is no node 'n9'" in unknown.stderr
 
 
+@pytest.mark.long
+def test_an_order_for_several_nodes_leaves_none_out() -> None:
+    prepare()
+    with run_up() as up:
+        up.wait_ready()
+        wiped = raftpay("local", "wipe", "n2", "n3")
+        killed = raftpay("local", "kill", "n1", "n3")
+        started = raftpay("local", "start", "n1", "n2", "n3")
+
+    assert (wiped.returncode, killed.returncode) == (ExitCode.NODE_FAILED, ExitCode.OK)
+    assert wiped.stderr.startswith("Error: n2, n3 were not wiped")
+    assert started.returncode == ExitCode.NODE_FAILED
+    assert [line[:14] for line in started.stderr.splitlines()] == ["Error: n2 runs", "Done: n1 runs ", "Done: n3 runs "]
+
+
 def test_a_node_that_dies_by_itself_is_reported_and_a_second_signal_kills_the_others() -> None:
     prepare()
     with run_up() as up:
