@@ -11,6 +11,7 @@ from raftpay.health.conditions import CONDITIONS, STOPPED
 from raftpay.health.findings import Cause, Diagnosis, Finding
 from raftpay.health.model import WINDOW_S, DecisionTree, default_model
 from raftpay.health.observations import ClusterMoment, ObservedNode
+from raftpay.health.setup_notes import quota_notes
 
 _RULES: Final = (
     availability_rules.find_unreachable,
@@ -140,4 +141,4 @@ def _notes(moment: ClusterMoment) -> list[str]:
             )
         elif status is not None and status.uptime_s < WINDOW_S:
             notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
-    return notes
+    return notes + quota_notes([status for node in moment.nodes if (status := moment.status(node)) is not None])

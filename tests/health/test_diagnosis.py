@@ -356,3 +356,13 @@ def test_a_node_is_said_to_have_been_heard_only_if_it_was(first, words):
     (found,) = Story().down("n3", first).diagnosis().findings
 
     assert words in found.evidence
+
+
+def test_a_quota_that_differs_between_nodes_is_a_note_and_no_finding():
+    story = Story().says(ALL, open_holds_max=5000).says("n1 n2", open_holds_max=5000, accounts_max=1000)
+
+    diagnosis = diagnose_cluster(story.nodes, story.now_s)
+
+    (note,) = diagnosis.notes
+    assert "accounts_max differs, and only the leader's applies: n1 has 1,000, n2 has 1,000, n3 has none." in note
+    assert diagnosis.findings == []

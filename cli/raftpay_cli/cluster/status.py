@@ -22,6 +22,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Finding
 from raftpay.health.observations import ObservedNode
+from raftpay.health.setup_notes import quota_notes
 from raftpay_cli.cluster.local_advice import with_local_advice
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -96,7 +97,12 @@ def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:
         "backup_problem": "" if view.leader is None else backup_problem(view.leader, statuses),
         "last_restore_drill": None if last is None else last.began_at,
         "nodes": nodes,
+        "notes": _setup_notes(view),
     }
+
+
+def _setup_notes(view: ClusterSurvey) -> list[str]:
+    return quota_notes([node.status for node in view.nodes if node.is_member and node.status is not None])
 
 
 def _lag(status: NodeStatus, view: ClusterSurvey) -> int:
@@ -123,6 +129,7 @@ def tables(settings: CliSettings, view: ClusterSurvey, findings: list[Finding]) 
         )
     yield shown
     yield from _remarks(settings, view)
+    yield from (Text(note, style="yellow") for note in _setup_notes(view))
     for finding in findings:
         style = "bold red" if finding.is_critical else "yellow"
         yield Text(f"Finding: {finding.title} [{finding.condition}]", style=style)

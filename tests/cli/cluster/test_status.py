@@ -198,3 +198,7 @@ def test_a_report_that_cannot_be_read_does_not_keep_the_status_from_being_shown(
 
     assert "n1" in shown
     assert f"{broken} is not the report of a drill" in shown
+
+
+def test_quotas_that_differ_are_noted() -> None:
+    assert "open_holds_max differs" in told(status("n1", open_holds_max=9), status("n2"))
