@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from raftpay_cli.root import root
+from tests.cli.test_root import raftpay
 from tests.hosts import are_permitted, command_inside
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -66,3 +67,14 @@ def test_the_image_gets_every_file_that_a_wheel_is_built_from() -> None:
     copied = " ".join(re.findall(r"^COPY (.*) /source", (ROOT / "deploy/Containerfile").read_text(), re.MULTILINE))
 
     assert needed | {package.partition("/")[0] for package in wheel["packages"]} <= set(copied.split())
+
+
+def test_an_image_gets_no_secret_of_a_site_and_no_module_compiled_outside(tmp_path: Path) -> None:
+    nodes = [f"--node=n{number}=host{number}" for number in (1, 2, 3)]
+    site = ["--backup=s3://bucket/pay", "--gateway=n1", "--relay=n2", "--webhook=https://shop.example/raftpay"]
+    raftpay("init", "--cluster=pay", f"--folder={tmp_path}/pay", *nodes, *site)
+    private = [path for path in tmp_path.rglob("*.*") if not path.stat().st_mode & 0o077]
+    anywhere = re.findall(r"^\*\*/(.*)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
+
+    assert private
+    assert [path for path in (*private, Path("ledger.so")) if not any(map(path.match, anywhere))] == []

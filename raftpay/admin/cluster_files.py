@@ -12,6 +12,7 @@ import contextlib
 import copy
 import ipaddress
 import json
+import re
 import shutil
 import tomllib
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -35,6 +36,10 @@ CLIENT_PORT: Final = 7201
 METRICS_PORT: Final = 9701
 KEY_NAME: Final = "backup.key"
 IDENTITY_NAME: Final = "backup.identity"
+# In a node's folder, this file tells install.sh which folder the node must be able to write its backup to.
+_BACKUP_FOLDER_NAME: Final = "backup-folder"
+# The node's systemd unit hides these, by ProtectHome and PrivateTmp.
+_HIDDEN_FOLDERS: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 - nothing is put there
 # This folder has the systemd units and the script that installs them. deploy/ has links to the units.
 _HOST_FILES: Final = Path(__file__).with_name("host_files")
 
@@ -128,17 +133,19 @@ def make_cluster(
     standby_of: PrimarySettings | None = None,
     spares: Container[str] = (),
     backup: str = "",
+    lease_s: float | None = None,
+    is_synchronous: bool = False,
 ) -> dict[str, Path]:
     """Create a new cluster's files in a new folder, and return the folder to copy to each node's host.
 
     `hosts` maps each node name to the host name or address at which clients and peers reach the node. Several nodes on
     one host get consecutive ports. A `metrics_port` of 0 disables metrics. `backup` is the URL of an encrypted
-    backup, whose keys are created too. Raises ConfigError if the arguments do not describe a valid cluster, or if the
-    folder exists.
+    backup, whose keys are created too, and `lease_s` and `is_synchronous` are its settings. Raises ConfigError if the
+    arguments do not describe a valid cluster, or if the folder exists.
     """
     inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
     text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
-    text += section("backup", {"target": backup, "key": KEY_NAME}) if backup else inherited.sections
+    text += _backup_section(backup, lease_s, is_synchronous=is_synchronous) if backup else inherited.sections
     config = parse(text, folder / "cluster.toml")
     for node in config.nodes.values():
         if taken := inherited.addresses & {node.peer, node.client}:
@@ -154,6 +161,17 @@ def make_cluster(
         return _fill(config, text, inherited)
 
 
+def _backup_section(url: str, lease_s: float | None, *, is_synchronous: bool) -> str:
+    if url.startswith("file://") and set(url) & set("#?"):
+        raise ConfigError(f"--backup {url}: in a URL, # and ? end the folder's name. Write them as %23 and %3F")
+    if re.search(r"[\x00-\x1f\x7f]", unquote(url)):
+        raise ConfigError(f"--backup: found a control character in {url!r}, expected a name without any")
+    if url.startswith("s3:///"):
+        raise ConfigError(f"--backup {url}: found no bucket, expected s3://BUCKET/PREFIX")
+    table = {"target": url, "key": KEY_NAME, "lease_s": lease_s, "synchronous": is_synchronous}
+    return section("backup", {key: value for key, value in table.items() if value})
+
+
 @contextlib.contextmanager
 def removed_on_failure(folder: Path) -> Iterator[None]:
     """Remove a new folder if the block that fills it fails, so that the command can be repeated."""
@@ -167,6 +185,7 @@ def removed_on_failure(folder: Path) -> Iterator[None]:
 
 
 def _fill(config: ClusterConfig, text: str, inherited: PrimarySettings) -> dict[str, Path]:
+    config.path.with_name(".gitignore").write_text("# This folder holds private keys and tokens.\n*\n")
     config.path.write_text(text, encoding="utf-8")
     _copy(inherited.keys, config.path.parent)
     _copy(inherited.certificates, config.path.parent / "tls")
@@ -194,6 +213,8 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
         usual, folder = "ReadWritePaths=-/mnt/backup", backup_folder(config)
         listed = json.dumps(f"-{folder}".replace("%", "%%"), ensure_ascii=False)
         add_unit(host, "raftpay@.service", {usual: f"{usual} {listed}"} if folder else {})
+        if folder:
+            (host / _BACKUP_FOLDER_NAME).write_text(f"{folder}\n", encoding="utf-8")
     return host
 
 
@@ -201,6 +222,11 @@ def backup_folder(config: ClusterConfig) -> str:
     """Return the path of the backup's target if that is a folder, or else ""."""
     target = "" if config.backup is None else config.backup.target
     return unquote(urlsplit(target).path) if target.startswith("file://") else ""
+
+
+def is_hidden_from_unit(folder: str) -> bool:
+    """Return whether a node that runs under its systemd unit cannot see this folder."""
+    return any(Path(folder).is_relative_to(hidden) for hidden in _HIDDEN_FOLDERS)
 
 
 def add_unit(host: Path, name: str, replacements: Mapping[str, str]) -> None:
@@ -240,11 +266,28 @@ def _render(
     text = "\n".join(lines) + "\n"
     on_host: dict[str, int] = {}
     for name, given in hosts.items():
+        _check_new_node(name, given)
         host = bare_host(name, given)
         offset = on_host[host] = on_host.get(host, -1) + 1
         table = node_table(name, host, [port and port + offset for port in ports])
         text += section(f"nodes.{name}", table | ({"spare": True} if name in spares else {}))
     return text
+
+
+def _check_new_node(name: str, host: str) -> None:
+    """Raise ConfigError unless `name` can be a node's folder, and `host` an address to connect to."""
+    if complaint := name_complaint(name):
+        raise ConfigError(f"the name of a node: {complaint}")
+    if name == "tls":
+        raise ConfigError("a node cannot be called tls, because that folder holds the keys of the CAs")
+    _check_host(name, host)
+
+
+def _check_host(name: str, host: str) -> None:
+    bare = bare_host(name, host)
+    # An international name may have any character beyond ASCII.
+    if not _is_ipv6(bare) and not re.fullmatch(r"[A-Za-z0-9._\x80-\U0010ffff-]+", bare):
+        raise ConfigError(f"{name}={host}: expected only a host name or an IP address, such as {name}=host1")
 
 
 def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
@@ -377,6 +420,7 @@ def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
 def _successor_table(new: ReplacementNode, like: Table) -> Table:
     if complaint := name_complaint(new.name):
         raise ConfigError(f"--with: {complaint}")
+    _check_host(new.name, new.host)
     usual = (split_address(like[key])[1] if key in like else 0 for key in ("peer", "client", "metrics"))
     ports = [port if given is None else given for given, port in zip(new.ports, usual, strict=True)]
     data = Path(like["data"]).parent / f"data-{new.name}"

@@ -34,7 +34,7 @@ Service = dict[str, object]
 def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays: Sequence[SiteProcess]) -> Path:
     """Write the Compose file beside the cluster file. Raises OSError, or ConfigError for hosts unfit for Compose."""
     hosts = {name: split_address(node.client)[0] for name, node in config.nodes.items()}
-    is_local = all(map(is_loopback, (*hosts.values(), *(one.host for one in (*gateways, *relays)))))
+    is_local = _is_local(config, (*gateways, *relays))
     if not is_local and (len(set(hosts.values())) < len(hosts) or any(map(_is_address, hosts.values()))):
         raise ConfigError(
             f"--compose: found the hosts {', '.join(hosts.values())}, expected a different host name for each node, as "
@@ -55,7 +55,7 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
             "command": ["serve", "--certificate=nodes-ca.crt", *https, *addresses],
             "volumes": [f"./{gateway.name}/gateway:{_HOME}:ro"],
         }
-    for port, gateway in enumerate(() if is_local else gateways, gateways[0].port if gateways else 0):
+    for port, gateway in () if is_local else _published(gateways):
         services[f"gateway-{gateway.name}"]["ports"] = [f"127.0.0.1:{port}:{gateway.port}"]
     for relay in relays:
         metrics = [f"--metrics={relay.listen}"] if relay.listen else []
@@ -65,8 +65,27 @@ def write_compose(config: ClusterConfig, gateways: Sequence[SiteProcess], relays
         }
     services["operator"] = common | {"profiles": ["tools"], "volumes": [f".:{_HOME}", *_backup_volumes(config)]}
     path = config.path.with_name(COMPOSE_NAME)
-    path.write_text(_HEAD.format(image=image) + "".join(_lines(f"raftpay-{config.cluster_id}", services)))
+    path.write_text(
+        _HEAD.format(image=image) + "".join(_lines(f"raftpay-{config.cluster_id}", services)), encoding="utf-8"
+    )
     return path
+
+
+def gateway_urls(config: ClusterConfig, gateways: Sequence[SiteProcess], relays: Sequence[SiteProcess]) -> list[str]:
+    """Return the URLs at which programs on this machine reach the gateways' containers."""
+    if _is_local(config, (*gateways, *relays)):
+        return [gateway.url for gateway in gateways]
+    return [f"https://localhost:{port}" for port, _ in _published(gateways)]
+
+
+def _is_local(config: ClusterConfig, processes: Sequence[SiteProcess]) -> bool:
+    nodes = [split_address(address)[0] for address in config.client_addresses]
+    return all(map(is_loopback, (*nodes, *(one.host for one in processes))))
+
+
+def _published(gateways: Sequence[SiteProcess]) -> list[tuple[int, SiteProcess]]:
+    """Return each gateway with the port of this machine that leads to it."""
+    return list(enumerate(gateways, gateways[0].port)) if gateways else []
 
 
 def _node(config: ClusterConfig, name: str) -> Service:
@@ -98,4 +117,5 @@ def _lines(project: str, services: Mapping[str, Service]) -> Iterator[str]:
     for name, service in services.items():
         yield f"  {name}:\n"
         for key, value in service.items():
-            yield f"    {key}: {json.dumps(value).replace('$', '$$')}\n"
+            # YAML refuses the pairs of surrogates with which JSON escapes an emoji.
+            yield f"    {key}: {json.dumps(value, ensure_ascii=False).replace('$', '$$')}\n"

@@ -7,7 +7,7 @@ a folder of its own if its host runs no node. The script install.sh in each fold
 import base64
 import secrets
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -15,8 +15,9 @@ from typing import Final
 import msgspec
 
 from raftpay.addresses import is_loopback, split_address
-from raftpay.admin.certificates import make_gateway_certificate, refresh_gateway
+from raftpay.admin.certificates import GATEWAYS_CA, make_gateway_certificate, refresh_gateway
 from raftpay.admin.cluster_files import add_unit, bare_host, section, write_secret
+from raftpay.admin.env_file import read_variables, render_variables
 from raftpay.admin.first_tokens import GRANTS_NAME, Grant, tls_folder
 from raftpay.client.ids import new_token
 from raftpay.config import ClusterConfig, name_complaint
@@ -46,6 +47,8 @@ class SiteOptions:
     gateway_port: int = GATEWAY_PORT
     # A port of 0 disables the relays' metrics.
     relay_metrics_port: int = RELAY_METRICS_PORT
+    # For a standby, the cluster that it follows. The gateways and relays then serve both.
+    primary: ClusterConfig | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,20 +85,48 @@ def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SitePro
     gateways = [_place(name, host, options.gateway_port, taken) for name, host in options.gateways.items()]
     relays = [_place(name, host, options.relay_metrics_port, taken) for name, host in options.relays.items()]
     grants = {name: Grant(role) for name, role in options.tokens.items()}
-    if relays:
+    addresses = config.client_addresses
+    if options.primary is not None:
+        addresses = [*options.primary.client_addresses, *addresses]
+        _copy_shared_secrets(options.primary, config, options)
+    elif relays:
         grants[_RELAY] = Grant(Role.READER, ("relay",))
         write_secret(
             config.path.with_name(SECRET_NAME), f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}\n"
         )
     _write_grants(config, grants)
     for gateway in gateways:
-        _add_gateway(config, gateway)
+        _add_gateway(config, gateway, addresses)
     for relay in relays:
-        _add_relay(config, relay, options.webhook)
+        _add_relay(config, relay, addresses, options.webhook)
     if options.backup_env is not None:
+        variables = render_variables(read_variables(options.backup_env))
         for name in config.nodes:
-            write_secret(config.path.parent / name / BACKUP_ENV_NAME, options.backup_env.read_text(errors="replace"))
+            write_secret(config.path.parent / name / BACKUP_ENV_NAME, variables)
     return gateways, relays
+
+
+def address_options(addresses: Sequence[str]) -> str:
+    """Return the words that give these nodes to a gateway or relay, as its file `options` has them."""
+    return " ".join(f"--address {address}" for address in addresses)
+
+
+def _copy_shared_secrets(primary: ClusterConfig, standby: ClusterConfig, options: SiteOptions) -> None:
+    """Give a standby its primary's CA for gateways and secrets for relays, so that callers and receivers trust both."""
+    if options.gateways and (tls_folder(primary) / f"{GATEWAYS_CA}.crt").exists():
+        for name in (f"{GATEWAYS_CA}.crt", f"{GATEWAYS_CA}.key"):
+            _copy_secret(tls_folder(primary) / name, tls_folder(standby), "--gateway")
+    if options.relays:
+        _copy_secret(tls_folder(primary) / f"{_RELAY}.token", tls_folder(standby), "--relay")
+        _copy_secret(primary.path.with_name(SECRET_NAME), standby.path.parent, "--relay")
+
+
+def _copy_secret(source: Path, folder: Path, option: str) -> None:
+    if not source.is_file():
+        raise ConfigError(
+            f"{option}: both sites must use {source}, which is missing. Put it there, or leave out {option}"
+        )
+    write_secret(folder / source.name, source.read_text())
 
 
 def _check_names(config: ClusterConfig, options: SiteOptions) -> None:
@@ -105,7 +136,8 @@ def _check_names(config: ClusterConfig, options: SiteOptions) -> None:
                 raise ConfigError(f"{option}: {complaint}")
     if "tls" in (*options.gateways, *options.relays):
         raise ConfigError("a host cannot be called tls, because that folder holds the keys of the CAs")
-    assert config.tls is not None
+    if config.tls is None:
+        return
     for name in (config.tls.client, *([_RELAY] if options.relays else [])):
         if name in options.tokens:
             raise ConfigError(f"--token: the name {name} is taken by the site's own {name}. Choose another")
@@ -127,18 +159,18 @@ def _with_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str) -> Path:
+def _make_folder(config: ClusterConfig, process: SiteProcess, kind: str, addresses: Sequence[str]) -> Path:
     """Create the subfolder of a gateway or relay (`kind`), with the files that it needs to reach the nodes."""
     folder = config.path.parent / process.name / kind
     folder.mkdir(parents=True)
     shutil.copy(tls_folder(config) / f"{NODES_CA}.crt", folder)
-    addresses = " ".join(f"--address {address}" for address in config.client_addresses)
-    (folder / "options").write_text(f"# If you have a standby, add its nodes too.\nOPTIONS={addresses}\n")
+    comment = "# The nodes of the primary, and of its standby if it has one."
+    (folder / "options").write_text(f"{comment}\nOPTIONS={address_options(addresses)}\n", encoding="utf-8")
     return folder
 
 
-def _add_gateway(config: ClusterConfig, gateway: SiteProcess) -> None:
-    folder = _make_folder(config, gateway, "gateway")
+def _add_gateway(config: ClusterConfig, gateway: SiteProcess, addresses: Sequence[str]) -> None:
+    folder = _make_folder(config, gateway, "gateway", addresses)
     make_gateway_certificate(config.cluster_id, tls_folder(config), gateway.name, [gateway.host, "localhost"])
     refresh_gateway(tls_folder(config), folder, gateway.name)
     add_unit(
@@ -146,8 +178,8 @@ def _add_gateway(config: ClusterConfig, gateway: SiteProcess) -> None:
     )
 
 
-def _add_relay(config: ClusterConfig, relay: SiteProcess, webhook: str) -> None:
-    folder = _make_folder(config, relay, "relay")
+def _add_relay(config: ClusterConfig, relay: SiteProcess, addresses: Sequence[str], webhook: str) -> None:
+    folder = _make_folder(config, relay, "relay", addresses)
     for source in (config.path.with_name(SECRET_NAME), tls_folder(config) / f"{_RELAY}.token"):
         write_secret(folder / source.name, source.read_text())
     # Begin at "start", so that a relay that starts late misses no event. A new ledger has none to repeat.

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import ctypes
+import itertools
 import json
 import os
 import re
@@ -15,6 +17,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from raftpay.admin.env_file import read_variables
 from raftpay.config import load
 from raftpay.local.ports import free_ports
 from raftpay_cli.exits import ExitCode
@@ -33,9 +36,22 @@ def init(folder, *options):
     return raftpay("init", "--cluster=pay", f"--folder={folder}", *options)
 
 
-def install(host, root):
+def install(host, root, *words, umask=-1):
     environment = os.environ | {"DESTDIR": str(root)}
-    return subprocess.run(["sh", host / "install.sh"], env=environment, capture_output=True, text=True, check=False)
+    command = ["sh", host / "install.sh", *words]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, umask=umask)
+
+
+def contents(folder):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def compose_services(folder):
+    program = shutil.which("docker-compose", path=ROOT / ".venv/programs/bin") or "docker-compose"
+    words = [program, "--profile=tools", "config", "--format=json"]
+    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    return json.loads(done.stdout)["services"]
 
 
 def command_of(unit, root):
@@ -110,6 +126,14 @@ def test_a_certificate_that_grants_everything_by_default_comes_with_a_warning(tm
         (["--token=shop=all"], "expected NAME=ROLE"),
         (["--token=operator=reader"], "is taken"),
         (["--backup=/mnt/backup"], "file:///FOLDER"),
+        (["--backup=file:///srv/a#b"], "%23"),
+        (["--backup=file:///srv/a%0Ab"], "control character"),
+        (["--backup=s3:///pay"], "no bucket"),
+        (["--lease=3"], "add --backup"),
+        (["--backup=s3://bucket/pay", "--synchronous"], "add --lease"),
+        (["--spare=n4=admin@host4"], "expected only a host name"),
+        (["--spare=tls=host4"], "cannot be called tls"),
+        (["--spare=<b>=host4"], "the name of a node"),
         (["--spare=n4=10.0.0.4", "--compose"], "a different host name for each node"),
     ],
 )
@@ -133,16 +157,203 @@ def test_the_installer_can_be_repeated_but_replaces_no_edited_file(processes, tm
     assert [(installed / "data-n2").is_dir(), (host / "data-n2").exists()] == [True, False]
 
 
+@pytest.mark.parametrize("host", ["host_4.example.", "bücher.example", "fe80::1%eth0", "10.0.0.4"])
+def test_an_unusual_host_is_accepted(tmp_path, host):
+    assert init(tmp_path / "pay", *NAMED, f"--spare=n4={host}").exit_code == ExitCode.OK
+
+
+@pytest.mark.parametrize(("folder", "is_hidden"), [("/home/ann/backup", True), ("/homes/backup", False)])
+def test_a_backup_folder_need_not_exist_here_but_one_that_systemd_hides_gets_a_warning(tmp_path, folder, is_hidden):
+    made = init(tmp_path / "pay", *NAMED, f"--backup=file://{folder}")
+
+    assert (made.exit_code, f"unit hides {folder}" in made.stderr) == (ExitCode.OK, is_hidden)
+
+
+def test_git_takes_no_file_of_a_site(processes, tmp_path):
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    init(tmp_path / "pay", *NAMED, *SITE, WEBHOOK)
+    (tmp_path / "other").touch()
+
+    assert subprocess.check_output(["git", "add", "--all", "--dry-run"], cwd=tmp_path, text=True) == "add 'other'\n"
+
+
+VARIABLES_FILE = r"""# A comment
+; and another
+export PLAIN=a/b+c=
+ SPACED = a b  # why
+DOLLAR=a$word#1
+SINGLE='a\n"${b}\'
+DOUBLE="it's \"\$a\" \\ \d `b`"
+CONTINUED=a\
+b
+LINES="a
+ü"
+EMPTY=
+"""
+VARIABLES = {
+    "PLAIN": "a/b+c=",
+    "SPACED": "a b",
+    "DOLLAR": "a$word#1",
+    "SINGLE": 'a\\n"${b}\\',
+    "DOUBLE": 'it\'s "$a" \\ \\d `b`',
+    "CONTINUED": "ab",
+    "LINES": "a\nü",
+    "EMPTY": "",
+}
+
+
+@pytest.fixture
+def site_with_variables(tmp_path):
+    (tmp_path / "aws.env").write_text(VARIABLES_FILE, encoding="utf-8-sig", newline="\r\n")
+    made = init(tmp_path / "pay", *NAMED, "--backup=file:///srv/💶", f"--backup-env={tmp_path}/aws.env", "--compose")
+    assert made.exit_code == ExitCode.OK, made.output
+    return tmp_path / "pay"
+
+
+def test_a_node_gets_the_variables_as_they_were_written(site_with_variables):
+    copy = site_with_variables / "n1/backup.env"
+
+    assert read_variables(copy) == VARIABLES
+    assert copy.read_text().startswith("PLAIN=a/b+c=\n")
+
+
+def test_compose_reads_the_variables_and_the_folder_as_they_were_written(outside_programs, site_with_variables):
+    node = compose_services(site_with_variables)["node-n1"]
+
+    assert {name: value.replace("$$", "$") for name, value in node["environment"].items()} == VARIABLES
+    assert node["volumes"][1]["source"] == "/srv/💶"
+
+
+def test_systemd_reads_the_variables_as_they_were_written(outside_programs, site_with_variables):
+    library = next(Path("/usr/lib").glob("*/systemd/libsystemd-shared-*.so"), None)
+    if library is None:
+        pytest.skip("systemd is not installed")
+    found = ctypes.POINTER(ctypes.c_char_p)()
+
+    code = ctypes.CDLL(library).load_env_file(None, bytes(site_with_variables / "n1/backup.env"), ctypes.byref(found))
+
+    assert code >= 0
+    assert dict(line.decode().split("=", 1) for line in itertools.takewhile(bool, found)) == VARIABLES
+
+
+@pytest.mark.parametrize(
+    "text", [b"Access key ID,Secret\nhush,hush\n", b"[default]\nkey = hush\n", b'KEY="hush\n', b"KEY=hush\xff\n"]
+)
+def test_another_kind_of_file_is_refused_without_showing_it(tmp_path, text):
+    (tmp_path / "keys").write_bytes(b"AWS_REGION=here\n" + text)
+
+    refused = init(tmp_path / "pay", *NAMED, "--backup=s3://bucket/pay", f"--backup-env={tmp_path}/keys")
+
+    assert (refused.exit_code, (tmp_path / "pay").exists()) == (ExitCode.USAGE, False)
+    assert "line 2: expected NAME=VALUE" in refused.stderr
+    assert "hush" not in refused.output
+
+
+def test_the_containers_of_gateways_are_named_as_their_certificates_allow(tmp_path):
+    made = init(tmp_path / "pay", *NAMED, "--gateway=n1", "--gateway=n2", "--compose")
+
+    assert "answer at https://localhost:7300, https://localhost:7301." in made.stderr
+
+
+def init_standby(folder, *options):
+    primary = f"--standby-of={folder}/pay/cluster.toml", f"--identity={folder}/pay/backup.identity"
+    nodes = [f"--node=s{number}=far{number}" for number in (1, 2, 3)]
+    return raftpay("init", *primary, f"--folder={folder}/far", *nodes, *options)
+
+
+def test_the_gateways_and_relays_of_a_standby_serve_both_sites(tmp_path):
+    init(tmp_path / "pay", *NAMED, *SITE, WEBHOOK, "--backup=s3://bucket/pay", "--lease=3", "--synchronous")
+
+    made = init_standby(tmp_path, "--gateway=s1", "--relay=s1", WEBHOOK)
+
+    assert made.exit_code == ExitCode.OK, made.output
+    primary, standby = contents(tmp_path / "pay"), contents(tmp_path / "far")
+    for name in ("relay.token", "webhook.secret", "relay.toml"):
+        assert standby[f"s1/relay/{name}"] == primary[f"n2/relay/{name}"]
+    authority = x509.load_pem_x509_certificate(primary["tls/gateways-ca.crt"])
+    x509.load_pem_x509_certificate(standby["s1/gateway/tls.crt"]).verify_directly_issued_by(authority)
+    for kind in ("gateway", "relay"):
+        hosts = re.findall(r"--address (\w+)", standby[f"s1/{kind}/options"].decode())
+        assert hosts == ["host1", "host2", "host3", "far1", "far2", "far3"]
+    assert "first-tokens.toml" not in standby
+    backup = load(tmp_path / "far/s1/cluster.toml").backup
+    assert (backup.lease_s, backup.synchronous) == (3, True)
+
+
+def test_a_standby_gets_no_relay_whose_token_the_ledger_lacks(tmp_path):
+    init(tmp_path / "pay", *NAMED, "--backup=s3://bucket/pay")
+
+    refused = init_standby(tmp_path, "--relay=s1", WEBHOOK)
+
+    assert (refused.exit_code, (tmp_path / "far").exists()) == (ExitCode.USAGE, False)
+    assert "relay.token, which is missing" in refused.stderr
+
+
+def test_the_installer_gives_the_same_rights_under_any_umask(processes, tmp_path):
+    def modes(umask):
+        before = os.umask(umask)
+        try:
+            init(tmp_path / f"pay{umask}", *NAMED, "--gateway=n1")
+        finally:
+            os.umask(before)
+        root = tmp_path / f"root{umask}"
+        assert install(tmp_path / f"pay{umask}/n1", root, umask=umask).returncode == 0
+        paths = [*root.glob("etc/**/"), *root.glob("etc/*/tls.*"), *root.glob("etc/systemd/system/*")]
+        return {path.relative_to(root): path.stat().st_mode for path in paths}
+
+    assert modes(0o077) == modes(0o022) == modes(0)
+
+
+def test_the_installer_warns_until_the_backup_folder_exists(processes, tmp_path):
+    init(tmp_path / "pay", *NAMED, "--backup=file:///mnt/ann's backup")
+
+    missing = install(tmp_path / "pay/n1", tmp_path / "root")
+    (tmp_path / "root/mnt/ann's backup").mkdir(parents=True)
+
+    assert (missing.returncode, shlex.split(missing.stderr.partition("run:")[2])[-1]) == (0, "/mnt/ann's backup")
+    assert install(tmp_path / "pay/n1", tmp_path / "root").stderr == ""
+
+
+def test_the_installer_renews_certificates_and_nothing_else(processes, tmp_path):
+    init(tmp_path / "pay", *NAMED, "--gateway=n1", "--relay=n1", WEBHOOK)
+    host, root = tmp_path / "pay/n1", tmp_path / "root"
+    install(host, root)
+    for words in (["ca", "--replace"], ["node", "n1"], ["gateway", "n1"]):
+        assert raftpay("cert", *words, f"--config={tmp_path}/pay/cluster.toml").exit_code == ExitCode.OK
+    assert "install.sh' --renew" in install(host, root).stderr
+    (root / "var/lib/raftpay/cluster.toml").write_text("edited")
+
+    assert install(host, root, "--renew").returncode == 0
+
+    for here, there in (
+        ("tls", "var/lib/raftpay/tls"),
+        ("gateway", "etc/raftpay-gateway"),
+        ("relay", "etc/raftpay-relay"),
+    ):
+        assert contents(root / there) == contents(host / here)
+    assert {path.stat().st_mode & 0o777 for path in root.rglob("*.key")} == {0o600}
+    assert (root / "var/lib/raftpay/cluster.toml").read_text() == "edited"
+
+
+@pytest.mark.parametrize(("folder", "said"), [("other/n1", "has none of the CAs"), ("pay/n2", "is not installed")])
+def test_the_installer_renews_nothing_from_the_folder_of_another_cluster_or_host(processes, tmp_path, folder, said):
+    for site in ("pay", "other"):
+        init(tmp_path / site, *NAMED)
+    install(tmp_path / "pay/n1", tmp_path / "root")
+    before = contents(tmp_path / "root")
+
+    refused = install(tmp_path / folder, tmp_path / "root", "--renew")
+
+    assert (refused.returncode, contents(tmp_path / "root")) == (1, before)
+    assert said in refused.stderr
+
+
 @pytest.mark.parametrize("nodes", [NAMED, LOOPBACK])
 def test_docker_compose_accepts_the_file(outside_programs, tmp_path, nodes):
     init(tmp_path / "pay", *nodes, *SITE, "--gateway=n2", WEBHOOK, f"--backup=file://{tmp_path}/backup", "--compose")
-    program = shutil.which("docker-compose", path=ROOT / ".venv/programs/bin") or "docker-compose"
 
-    words = [program, "--profile=tools", "config", "--format=json"]
-    done = subprocess.run(words, cwd=tmp_path / "pay", capture_output=True, text=True, check=False)
+    services = compose_services(tmp_path / "pay")
 
-    assert (done.returncode, done.stderr) == (0, "")
-    services = json.loads(done.stdout)["services"]
     assert services.keys() == {
         "node-n1",
         "node-n2",

@@ -14,16 +14,18 @@ from raftpay.admin.cluster_files import (
     IDENTITY_NAME,
     METRICS_PORT,
     PEER_PORT,
+    backup_folder,
+    is_hidden_from_unit,
     make_cluster,
     read_primary_settings,
     removed_on_failure,
 )
-from raftpay.admin.compose import COMPOSE_NAME, write_compose
-from raftpay.admin.site import GATEWAY_PORT, SECRET_NAME, SiteOptions, SiteProcess, make_site
+from raftpay.admin.compose import COMPOSE_NAME, gateway_urls, write_compose
+from raftpay.admin.site import GATEWAY_PORT, SECRET_NAME, SiteOptions, SiteProcess, address_options, make_site
 from raftpay.config import BackupConfig, ClusterConfig, load
 from raftpay.errors import ConfigError
 from raftpay.protocol import Role
-from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.command import CliCommand, Duration, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say
 from raftpay_cli.settings import CliSettings
@@ -44,6 +46,8 @@ class InitOptions:
     metrics_port: int
     backup: str
     backup_env: Path | None
+    lease_s: float | None
+    synchronous: bool
     gateways: tuple[str, ...]
     gateway_port: int
     relays: tuple[str, ...]
@@ -77,6 +81,14 @@ class InitOptions:
 )
 @click.option("--backup-env", type=_FILE, help="A file with the bucket's AWS_ variables, as NAME=VALUE on each line.")
 @click.option(
+    "--lease",
+    "lease_s",
+    type=Duration(min=2, max=3600),
+    metavar="SECONDS",
+    help="Stop payments when the backup's target has been away so long. Automatic failover needs that.",
+)
+@click.option("--synchronous", is_flag=True, help="Acknowledge a payment only once it is backed up. Needs --lease.")
+@click.option(
     "--gateway", "gateways", multiple=True, metavar="NAME[=HOST]", help="A gateway on a node's host, or on another."
 )
 @click.option("--gateway-port", type=click.IntRange(1, 65_000), default=GATEWAY_PORT, show_default=True)
@@ -91,7 +103,8 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
     HOST is a name, an IPv4 or an IPv6 address. A node given by name listens on IPv4: for IPv6, change `peer_listen` and
     `client_listen` to [::]. Copy each folder to its host, run its install.sh there, then run `raftpay found`.
 
-    A standby gets its primary's id, CAs, operator, backup and limits, so that clients can use it without changes.
+    A standby gets its primary's id, CAs, operator, backup and limits, so that clients can use it without changes. Its
+    gateways and relays get the addresses of both clusters, and the primary's CA, token and webhook secret.
 
     \b
     raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3 --backup s3://pay-backup/pay \\
@@ -99,10 +112,11 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
     raftpay init --standby-of pay/cluster.toml --node s1=far1 --node s2=far2 --node s3=far3
     """
     given = InitOptions(**options)
+    _check_backup_options(given)
     first = None if given.standby_of is None else load(given.standby_of)
     cluster_id = _cluster_id(given, first)
     hosts = named_hosts({"--node": given.nodes, "--spare": given.spares})
-    site = _site_options(given, hosts)
+    site = _site_options(given, hosts, first)
     directory = given.folder or Path(cluster_id if first is None else f"{cluster_id}-standby")
     made = make_cluster(
         directory,
@@ -114,6 +128,8 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
         spares=list(hosts)[len(given.nodes) :],
         standby_of=None if first is None else read_primary_settings(first, given.identity),
         backup=given.backup,
+        lease_s=given.lease_s,
+        is_synchronous=given.synchronous,
     )
     with removed_on_failure(directory):
         config = load(directory / "cluster.toml")
@@ -129,19 +145,37 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
         is_json=settings.is_json,
         table=lambda: [Text(f"made {directory}, with a folder for each host: {', '.join(made)}")],
     )
-    _say_next_steps(directory, first, hosts)
+    _say_next_steps(directory, config, first, hosts)
+    if given.compose:
+        say(f"The first lines of {directory / COMPOSE_NAME} say how to run it all in containers instead.")
+    if given.compose and gateways:
+        say(f"In containers, the gateways answer at {', '.join(gateway_urls(config, gateways, relays))}.")
     _say_what_to_hand_out(directory, given, gateways)
+    if is_hidden_from_unit(folder := backup_folder(config)):
+        warn(f"the systemd unit hides {folder} from a node. With install.sh, use a folder below /mnt.")
     return ExitCode.OK
+
+
+def _check_backup_options(given: InitOptions) -> None:
+    if given.backup_env is not None and not given.backup and given.standby_of is None:
+        raise click.UsageError("--backup-env is for a backup: add --backup s3://BUCKET/PREFIX")
+    if given.lease_s is None and not given.synchronous:
+        return
+    if given.standby_of is not None:
+        raise click.UsageError("a standby has the backup settings of its cluster: leave out --lease and --synchronous")
+    if not given.backup:
+        raise click.UsageError("--lease and --synchronous are for a backup: add --backup URL")
+    if given.lease_s is None:
+        raise click.UsageError("--synchronous needs a lease: add --lease 3, for example")
 
 
 def _cluster_id(given: InitOptions, first: ClusterConfig | None) -> str:
     if first is not None:
         if given.cluster_id not in (None, first.cluster_id):
             raise click.UsageError(f"a standby has the id of its cluster, {first.cluster_id}: leave out --cluster")
-        if given.backup or given.gateways or given.relays or given.tokens or given.compose:
+        if given.backup or given.tokens or given.compose:
             raise click.UsageError(
-                "a standby shares the backup, gateways, relays and tokens of its cluster: leave out --backup, "
-                "--gateway, --relay, --token and --compose"
+                "a standby shares the backup and tokens of its cluster: leave out --backup, --token and --compose"
             )
         return first.cluster_id
     if given.identity is not None:
@@ -151,11 +185,9 @@ def _cluster_id(given: InitOptions, first: ClusterConfig | None) -> str:
     return given.cluster_id
 
 
-def _site_options(given: InitOptions, nodes: dict[str, str]) -> SiteOptions:
+def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterConfig | None) -> SiteOptions:
     if bool(given.relays) != bool(given.webhook):
         raise click.UsageError("--relay and --webhook go together: give both")
-    if given.backup_env is not None and not given.backup and given.standby_of is None:
-        raise click.UsageError("--backup-env is for a backup: add --backup s3://BUCKET/PREFIX")
     known, roles, tokens = dict(nodes), {role.value: role for role in Role}, {}
 
     def hosts_of(option: str, values: tuple[str, ...]) -> dict[str, str]:
@@ -183,6 +215,7 @@ def _site_options(given: InitOptions, nodes: dict[str, str]) -> SiteOptions:
         backup_env=given.backup_env,
         gateway_port=given.gateway_port,
         relay_metrics_port=given.metrics_port and given.metrics_port + 1,
+        primary=primary,
     )
 
 
@@ -196,7 +229,7 @@ def _check_relay(file: Path) -> None:
         raise ConfigError(f"--webhook: {error}") from error
 
 
-def _say_next_steps(directory: Path, first: ClusterConfig | None, hosts: dict[str, str]) -> None:
+def _say_next_steps(directory: Path, config: ClusterConfig, first: ClusterConfig | None, hosts: dict[str, str]) -> None:
     if first is not None and first.backup is not None:
         say(f"Fill its data directories, from here: {_restore_command(directory, first.backup)}")
         say("Move each data-NAME into the folder NAME.")
@@ -204,17 +237,17 @@ def _say_next_steps(directory: Path, first: ClusterConfig | None, hosts: dict[st
     say("Or start the nodes without systemd:")
     for name, host in hosts.items():
         say(f"  on {host}: raftpay node run --config {name}/cluster.toml --name {name}")
-    config = shlex.quote(os.path.relpath(directory / "cluster.toml"))
+    file = shlex.quote(os.path.relpath(directory / "cluster.toml"))
     if first is None:
-        say(f"Then bootstrap the cluster, from here: raftpay found --config {config}")
+        say(f"Then bootstrap the cluster, from here: raftpay found --config {file}")
     else:
-        say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {config}")
-        say("Give gateways, relays and other clients the addresses of both clusters.")
+        say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {file}")
+        say("Give all clients the addresses of both clusters. For the primary's gateways and relays, add this to the")
+        say("line in /etc/raftpay-gateway/options and /etc/raftpay-relay/options, and restart them:")
+        say(f"  {address_options(config.client_addresses)}")
 
 
 def _say_what_to_hand_out(directory: Path, given: InitOptions, gateways: list[SiteProcess]) -> None:
-    if given.compose:
-        say(f"The first lines of {directory / COMPOSE_NAME} say how to run it all in containers instead.")
     if given.backup:
         say(f"Keep {directory / IDENTITY_NAME} in two safe places: without it nobody can restore the backup.")
     if gateways:

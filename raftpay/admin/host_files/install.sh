@@ -4,14 +4,24 @@
 #   sudo sh install.sh WHEEL_OR_CLONE
 #
 # Leave out the argument if raftpay is in /opt/raftpay already. The script can be repeated, and replaces no file.
+#
+#   sudo sh install.sh --renew
+#
+# That replaces the installed certificates and their keys, and nothing else. It reloads a node and restarts a gateway.
 # With DESTDIR=FOLDER it only copies the files into that folder, so that you can look at them or build an image.
 set -eu
+# sudo keeps a stricter umask, under which no unit's user could run /opt/raftpay.
+umask 022
 here=$(cd "$(dirname "$0")" && pwd)
 root=${DESTDIR:-}
 
 fail() {
-    echo "Error: $1" >&2
+    printf 'Error: %s\n' "$1" >&2
     exit 1
+}
+
+warn() {
+    printf 'Warning: %s\n' "$1" >&2
 }
 
 # Runs a command that changes the machine itself.
@@ -23,6 +33,13 @@ add_user() {
     id "$1" > /dev/null 2>&1 || system useradd --system --user-group "$1"
 }
 
+# Prints the name of this folder's node, if it has one.
+nodes() {
+    for certificate in tls/node-*.crt; do
+        [ ! -f "$certificate" ] || basename "${certificate#tls/node-}" .crt
+    done
+}
+
 # Copies files into a folder, with their permissions. It stops at a file that was edited or is of another cluster.
 put() {
     folder=$root$1
@@ -31,12 +48,82 @@ put() {
     for file; do
         [ -f "$file" ] || continue
         target=$folder/${file##*/}
-        [ -e "$target" ] || cp --preserve=mode "$file" "$target"
-        cmp -s "$file" "$target" || fail "$target differs from $file. Remove the outdated one, and run this again"
+        if [ ! -e "$target" ]; then
+            cp --preserve=mode "$file" "$target"
+            chmod go-w "$target"
+        fi
+        cmp -s "$file" "$target" && continue
+        case $file in
+            */*.crt | */*.key) advice="To install renewed certificates, run: sudo sh '$here/install.sh' --renew" ;;
+            *) advice="Copy the right one over the other, and run this again" ;;
+        esac
+        fail "$target differs from $here/$file. $advice"
     done
 }
 
+# Prints each certificate of a file on one line.
+certificates_in() {
+    tr -d '\n' < "$1" | sed 's/-----END CERTIFICATE-----/\n/g'
+}
+
+# Runs a command with each folder of certificates here, and the folder in which it is installed.
+for_certificate_folders() {
+    [ ! -d tls ] || "$1" tls "$root/var/lib/raftpay/tls"
+    [ ! -d gateway ] || "$1" gateway "$root/etc/raftpay-gateway"
+    [ ! -d relay ] || "$1" relay "$root/etc/raftpay-relay"
+}
+
+# Stops unless these files are for this host and its cluster. While CAs are replaced, the old and new file share one.
+check_renewal() {
+    for file in "$1"/*.crt "$1"/*.key; do
+        [ ! -f "$file" ] || [ -f "$2/${file##*/}" ] ||
+            fail "$2/${file##*/} is not installed. Use this host's own folder, or install this one without --renew"
+    done
+    certificates_in "$1/nodes-ca.crt" | grep -qxF -e "$(certificates_in "$2/nodes-ca.crt")" ||
+        fail "$here/$1/nodes-ca.crt has none of the CAs in $2. Use the folder of this cluster. Nothing was changed"
+}
+
+# Replaces each certificate and key in one step, and keeps its owner.
+renew() {
+    for file in "$1"/*.crt "$1"/*.key; do
+        [ -f "$file" ] || continue
+        target=$2/${file##*/}
+        case $file in
+            *.key) mode=600 ;;
+            *) mode=644 ;;
+        esac
+        install -m "$mode" "$file" "$target.new"
+        chown --no-dereference --reference="$target" "$target.new"
+        mv "$target.new" "$target"
+    done
+}
+
+# This only warns, because the volume may be mounted later.
+check_backup_folder() {
+    [ -f backup-folder ] || return 0
+    backup=$(cat backup-folder)
+    quoted="'$(sed "s/'/'\\\\''/g" backup-folder)'"
+    if [ ! -d "$root$backup" ]; then
+        warn "the backup's folder is missing. Mount its volume, then run: sudo install -d -o raftpay -g raftpay $quoted"
+    elif ! system runuser -u raftpay -- test -w "$backup" -a -x "$backup"; then
+        warn "the user raftpay cannot write to the backup's folder. Run: sudo chown raftpay: $quoted
+If that user's id differs between the hosts, use a group instead: see docs/operate/backups.md#a-shared-folder"
+    fi
+}
+
 [ -n "$root" ] || [ "$(id -u)" = 0 ] || fail "this needs root: run it with sudo"
+if [ "${1:-}" = --renew ]; then
+    cd "$here"
+    for_certificate_folders check_renewal
+    for_certificate_folders renew
+    for node in $(nodes); do
+        system systemctl try-reload-or-restart "raftpay@$node"
+    done
+    # systemd copies a gateway's key only at its start. A relay reads its files for each connection.
+    [ ! -d gateway ] || system systemctl try-restart raftpay-gateway
+    echo "Renewed the certificates. Remove $here now, because it holds keys."
+    exit
+fi
 if [ $# -gt 0 ]; then
     [ -e "$1" ] || fail "$1 does not exist, expected raftpay's wheel or a clone of its repository"
     system python3 -m venv /opt/raftpay
@@ -45,11 +132,8 @@ fi
 [ -n "$root" ] || [ -x /opt/raftpay/bin/raftpay ] || fail "raftpay is not in /opt/raftpay: name its wheel or a clone"
 
 cd "$here"
-umask 022
 units=
-for certificate in tls/node-*.crt; do
-    [ -f "$certificate" ] || continue
-    node=$(basename "${certificate#tls/node-}" .crt)
+for node in $(nodes); do
     add_user raftpay
     put /var/lib/raftpay cluster.toml backup.*
     put /var/lib/raftpay/tls tls/*
@@ -60,6 +144,7 @@ for certificate in tls/node-*.crt; do
         mv "data-$node" "$root/var/lib/raftpay/"
     fi
     system chown -R raftpay: /var/lib/raftpay
+    check_backup_folder
     units="$units raftpay@$node"
 done
 if [ -d gateway ]; then
@@ -76,6 +161,9 @@ if [ -d relay ]; then
     units="$units raftpay-relay"
 fi
 put /etc/systemd/system units/*
+for unit in units/*; do
+    chmod 644 "$root/etc/systemd/system/${unit##*/}"
+done
 system systemctl daemon-reload
 # shellcheck disable=SC2086
 system systemctl enable --now $units
