@@ -26,7 +26,7 @@ from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.takeover_records import Promises
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import fork_message
-from raftpay.backup.worker import RepeatingWorker
+from raftpay.backup.worker import StoreWorker
 from raftpay.errors import DamagedFileError, StorageError
 from raftpay.log import log_line
 from raftpay.storage.journal import Entry
@@ -126,17 +126,15 @@ class TailShipper:
         terms = self._raft.term, self._replica.machine.synchronous_term
         return session is self._session and terms == (session.term, session.mode_term) and self._raft.role == "leader"
 
-    def _begin(
-        self, work: Callable[[RepeatingWorker, _Session], Coroutine[None, None, None]], session: _Session
-    ) -> None:
+    def _begin(self, work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]], session: _Session) -> None:
         task = asyncio.create_task(self._run(work, self._idle.pop(), session))
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
     async def _run(
         self,
-        work: Callable[[RepeatingWorker, _Session], Coroutine[None, None, None]],
-        worker: RepeatingWorker,
+        work: Callable[[StoreWorker, _Session], Coroutine[None, None, None]],
+        worker: StoreWorker,
         session: _Session,
     ) -> None:
         try:
@@ -161,7 +159,7 @@ class TailShipper:
 
     # ---- finding the end of the target's log
 
-    async def _survey(self, worker: RepeatingWorker, session: _Session) -> None:
+    async def _survey(self, worker: StoreWorker, session: _Session) -> None:
         journal = self._replica.journal
         try:
             start, blocks = await worker.run(self._list)
@@ -218,7 +216,7 @@ class TailShipper:
 
     # ---- shipping and releasing
 
-    async def _ship_waiting(self, worker: RepeatingWorker, session: _Session) -> None:
+    async def _ship_waiting(self, worker: StoreWorker, session: _Session) -> None:
         journal = self._replica.journal
         while self._is_current(session) and session.next <= self._raft.commit_index:
             if session.next < journal.first_index:
@@ -232,7 +230,7 @@ class TailShipper:
                 session.early[entries[0].index] = entries[-1].index
                 self._release(session)
 
-    async def _store(self, worker: RepeatingWorker, entries: Sequence[Entry]) -> None:
+    async def _store(self, worker: StoreWorker, entries: Sequence[Entry]) -> None:
         try:
             await self._target.put(worker, entries, is_tail=True)
         except StorageError:
@@ -240,7 +238,7 @@ class TailShipper:
             raise
         self.has_failed_to_store = False
 
-    async def _may_release(self, worker: RepeatingWorker, session: _Session) -> bool:
+    async def _may_release(self, worker: StoreWorker, session: _Session) -> bool:
         """Look for a successor, and return whether the entries that were stored before this call may be applied."""
         lease_s = self._target.config.lease_s
         clocks = self._target.clocks

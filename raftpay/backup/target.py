@@ -12,7 +12,7 @@ from raftpay.backup.clocks import Clocks
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
 from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
-from raftpay.backup.worker import PaymentCalls, RepeatingWorker
+from raftpay.backup.worker import PaymentCalls, RepeatingWorker, StoreWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
 from raftpay.replica.replica import Replica
@@ -42,7 +42,7 @@ class BackupTarget:
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
         self.payment_calls = PaymentCalls()
 
-    def new_worker(self) -> RepeatingWorker:
+    def new_worker(self) -> StoreWorker:
         """Return a worker for calls that payments may wait for. They must be safe to repeat."""
         return RepeatingWorker(self.replica, self.environment.threads, self.payment_calls)
 
@@ -94,7 +94,7 @@ class BackupTarget:
     def succession(self) -> SuccessorRecord:
         return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
-    async def put(self, worker: RepeatingWorker, entries: Sequence[Entry], *, is_tail: bool = False) -> LogBlock:
+    async def put(self, worker: StoreWorker, entries: Sequence[Entry], *, is_tail: bool = False) -> LogBlock:
         """Ship journal entries to the target as one log block. Raises StorageError."""
         size_bytes = sum(len(entry.payload) for entry in entries)
         return await worker.run(self._block_writer(entries, is_tail=is_tail), size_bytes=size_bytes)

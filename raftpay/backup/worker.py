@@ -75,8 +75,8 @@ class StoreWorker:
     def lasting_problem(self) -> str:
         return self.problem if self._now_s() - self._failed_s > _LASTING_S else ""
 
-    async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` on this worker's thread and return its result. Raises StorageError."""
+    async def run(self, work: Callable[[], T], *, size_bytes: int = 0) -> T:
+        """Run `work`, which uploads `size_bytes`, on this worker's thread. Return its result, or raise StorageError."""
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         _submit(self._thread, work, outcome)
         return await outcome
@@ -157,7 +157,6 @@ class RepeatingWorker(StoreWorker):
         self._calls = calls
 
     async def run(self, work: Callable[[], T], *, size_bytes: int = 0) -> T:
-        """Run `work`, which uploads `size_bytes`, and return its result. Raises StorageError."""
         loop = asyncio.get_running_loop()
         outcome: asyncio.Future[T] = loop.create_future()
         replaced: list[StepRunner] = []
