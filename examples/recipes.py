@@ -1,0 +1,130 @@
+"""Five features of other ledgers, each a few lines on raftpay's API. Copy the ones that you need.
+
+docs/develop/recipes.md says what each cannot do.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping
+from datetime import date, timedelta
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftpay import (
+    Account,
+    AccountFlag,
+    AccountRecord,
+    Change,
+    Client,
+    Condition,
+    OperatorAction,
+    Transaction,
+    TransactionOutcome,
+    Transfer,
+    TransferFlag,
+    new_id,
+)
+from raftpay.testing import InMemoryClient
+
+# ---- splits
+
+
+def divide(amount: int, weights: Mapping[str, int]) -> dict[str, int]:
+    """Divide an amount in proportion to the weights. The largest remainders get the odd cents."""
+    total = sum(weights.values())
+    if amount < 0 or total <= 0 or min(weights.values()) < 0:
+        raise ValueError(f"found {amount} and {weights}, expected nothing below 0, and a weight above 0")
+    parts = {name: amount * weights[name] // total for name in sorted(weights)}
+    by_remainder = sorted(parts, key=lambda name: -(amount * weights[name] % total))
+    for name in by_remainder[: amount - sum(parts.values())]:
+        parts[name] += 1
+    return parts
+
+
+def split(id_: str, payer: str, amount: int, shares: Mapping[str, int]) -> Transaction:
+    """Return a request that pays each payee its share of the amount."""
+    return Transaction(id_, [Transfer("", payer, payee, part) for payee, part in divide(amount, shares).items()])
+
+
+def partial_refund(client: Client, id_: str, split_id: str, amount: int) -> Transaction:
+    """Return a request that takes the amount back, in proportion to what each payee still has. Store it for retries."""
+    (paid,) = client.lookup_transactions([split_id])
+    legs = client.lookup_transfers([leg.id for leg in paid.legs]) if paid else []
+    left = {leg.id: leg.amount - (leg.refunded or 0) for leg in legs if leg}
+    if not 0 < amount <= sum(left.values()):
+        raise ValueError(f"found a refund of {amount}, but {split_id} has {sum(left.values())} left to refund")
+    return Transaction(id_, [Transfer.refund("", leg, part) for leg, part in divide(amount, left).items() if part])
+
+
+# ---- limits for each period
+
+
+def pay_within_limit(client: Client, payment: Transfer, *, period: str, limit: int) -> TransactionOutcome:
+    """Pay unless the payer's total for the period would pass the limit. Open "spent" and "spent:PAYER" first."""
+    counter = f"spent:{payment.debit_account}"
+    # An id takes effect once, so only the period's first payment empties the counter.
+    reset = Transfer(f"{counter}:{period}", counter, "spent", None, flags=TransferFlag.TAKE_REST)
+    client.create_transfer(reset).raise_for_refusal()
+    legs = [replace(payment, id=""), Transfer("", "spent", counter, payment.amount)]
+    return client.create_transaction(Transaction(payment.id, legs, [Condition(counter, balance_max=limit)]))
+
+
+# ---- standing orders
+
+
+def instalments_due(order: Transfer, *, first: date, every_days: int, today: date) -> list[Transfer]:
+    """Return every instalment up to today. Each has its day in its id, so any number of schedulers may send them."""
+    days = [first + timedelta(days=passed) for passed in range(0, (today - first).days + 1, every_days)]
+    return [replace(order, id=f"{order.id}:{day}") for day in days]
+
+
+# ---- dry runs
+
+
+def dry_run(client: Client, transaction: Transaction) -> TransactionOutcome:
+    """Return what the real rules say to the transaction, on a copy of its accounts in memory."""
+    if transaction.reverses or any(leg.target_id for leg in transaction.legs):
+        raise ValueError("found a capture, void or refund, expected only new transfers and holds")
+    ids = {id_ for leg in transaction.legs for id_ in (leg.debit_account, leg.credit_account)}
+    ids |= {condition.account_id for condition in transaction.conditions}
+    with InMemoryClient() as copy:
+        for account in filter(None, client.lookup_accounts(sorted(ids))):
+            copy_account(account, copy)
+        return copy.create_transaction(transaction)
+
+
+def copy_account(account: AccountRecord, copy: Client) -> None:
+    id_, other = account.id, f"dry-run:{account.currency}"
+    is_limited = account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    limit: dict[str, Any] = {"overdraft_limit": 2**62} if is_limited else {}
+    opened = [Account(other, account.currency), Account(id_, account.currency, flags=account.flags, **limit)]
+    copy.create_accounts(opened).raise_for_refusal()
+    totals = [
+        Transfer(new_id(), other, id_, account.credits_posted, flags=TransferFlag.FORCED),
+        Transfer(new_id(), id_, other, account.debits_posted, flags=TransferFlag.FORCED),
+        Transfer.hold(new_id(), other, id_, account.credits_pending, timeout_s=0),
+        Transfer.hold(new_id(), id_, other, account.debits_pending, timeout_s=0),
+    ]
+    copy.create_transfers(totals).raise_for_refusal()
+    if is_limited:
+        copy.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, id_, account.overdraft_limit)
+    if account.status == "frozen":
+        copy.operate(OperatorAction.FREEZE, id_)
+
+
+# ---- checkpoints for auditors
+
+
+def checkpoint(changes: Iterable[Change], up_to: int) -> str:
+    """Hash the events up to a sequence number. An auditor keeps the result, and computes it again later."""
+    digest = hashlib.sha256()
+    for change in changes:
+        fields: list[object] = [change.sequence, change.kind, change.time, change.by, change.account_id]
+        if moved := change.transfer:
+            fields += [moved.id, moved.debit_account, moved.credit_account, moved.amount, moved.currency]
+            fields += [moved.flags, moved.target_id, moved.reference, moved.metadata]
+        digest.update(json.dumps(fields, sort_keys=True).encode())
+        if change.sequence == up_to:
+            return digest.hexdigest()
+    raise ValueError(f"the events lack number {up_to}")

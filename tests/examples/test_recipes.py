@@ -1,0 +1,126 @@
+"""Each recipe of examples/recipes.py does what docs/develop/recipes.md says, against the ledger in memory."""
+
+import random
+from datetime import date, timedelta
+
+import pytest
+
+from examples import recipes
+from raftpay import Account, AccountFlag, Condition, OperatorAction, OutcomeUnknown, Transaction, Transfer, TransferFlag
+from raftpay.testing import InMemoryClient
+
+SHARES = {"shop": 85, "fees": 10, "ann": 5}
+
+
+@pytest.fixture
+def client():
+    with InMemoryClient() as client:
+        client.create_accounts([Account(name, "EUR") for name in ("bank", *SHARES, "spent", "spent:ann")])
+        yield client
+
+
+def balances(client, *names):
+    return [account.balance for account in client.lookup_accounts(names)]
+
+
+def test_the_parts_add_up_and_each_is_within_a_cent_of_its_share():
+    for amount in range(1000):
+        parts = recipes.divide(amount, SHARES)
+
+        assert sum(parts.values()) == amount
+        assert all(abs(parts[name] * 100 - amount * share) < 100 for name, share in SHARES.items())
+
+
+def test_a_split_is_the_same_in_any_order_of_the_shares():
+    assert recipes.split("s", "bank", 1, {"a": 1, "b": 1}) == recipes.split("s", "bank", 1, {"b": 1, "a": 1})
+
+
+@pytest.mark.parametrize("weights", [{}, {"a": 0}, {"a": 2, "b": -1}])
+def test_shares_that_divide_nothing_are_refused(weights):
+    with pytest.raises(ValueError, match="a weight above 0"):
+        recipes.divide(100, weights)
+
+
+def test_partial_refunds_take_back_exactly_what_each_payee_got(client):
+    assert client.create(recipes.split("sale", "bank", 1999, SHARES))
+    assert balances(client, *SHARES) == [1699, 200, 100]
+    refund = recipes.partial_refund(client, "half", "sale", 1000)
+    assert client.create(refund)
+    assert client.create(refund)
+    assert balances(client, *SHARES) == [849, 100, 50]
+
+    for amount in (1, 7, 991):
+        assert client.create(recipes.partial_refund(client, f"refund-{amount}", "sale", amount))
+
+    assert balances(client, *SHARES) == [0, 0, 0]
+    for split_id in ("sale", "unknown"):
+        with pytest.raises(ValueError, match="has 0 left"):
+            recipes.partial_refund(client, "more", split_id, 1)
+
+
+def test_a_limit_holds_through_retries_and_begins_again_with_each_period(client):
+    def pay(id_, amount, period):
+        return recipes.pay_within_limit(client, Transfer(id_, "ann", "shop", amount), period=period, limit=1000).is_ok
+
+    for period in ("2030-01", "2030-02"):
+        client.lose_next_reply()
+        with pytest.raises(OutcomeUnknown):
+            pay(f"{period}:a", 600, period)
+        attempts = [("a", 600), ("a", 600), ("b", 401), ("c", 400), ("d", 1)]
+
+        assert [pay(f"{period}:{id_}", amount, period) for id_, amount in attempts] == [True, True, False, True, False]
+    assert balances(client, "shop") == [2000]
+
+
+def test_overlapping_schedulers_pay_each_instalment_once(client):
+    first = date(2030, 1, 1)
+
+    for days in (0, 3, 3, 28, 30, 10):
+        due = recipes.instalments_due(
+            Transfer("rent", "ann", "shop", 700), first=first, every_days=7, today=first + timedelta(days)
+        )
+        assert client.create_transfers(due).are_ok
+
+    assert balances(client, "shop") == [5 * 700]
+
+
+@pytest.mark.medium
+def test_a_dry_run_changes_nothing_and_gives_the_real_result(client):
+    rng = random.Random(1)
+    wallets = {"plain": 0, "generous": 300, "frozen": 0}
+    flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    client.create_accounts(
+        [Account(name, "EUR", flags=flags, overdraft_limit=limit) for name, limit in wallets.items()]
+    )
+    client.operate(OperatorAction.FREEZE, "frozen")
+    results = set()
+
+    for number in range(40):
+        debit, credit = rng.sample([*wallets, "bank"], 2)
+        leg = Transfer("", debit, credit, rng.randrange(300), flags=rng.choice([0, 0, TransferFlag.PENDING]))
+        conditions = [Condition(debit, balance_min=0, with_holds=True)] if number % 4 == 0 else []
+        transaction = Transaction(f"t{number}", [leg], conditions)
+        guess = recipes.dry_run(client, transaction)
+        real = client.create_transaction(transaction)
+
+        assert (guess.result, guess.balances) == (real.result, real.balances)
+        results.add(real.result.wire_name)
+    assert results >= {"created", "exceeds_credits", "condition_not_met"}
+    assert any("frozen" in result for result in results)
+
+
+def test_a_dry_run_refuses_what_it_would_get_wrong(client):
+    with pytest.raises(ValueError, match="only new transfers and holds"):
+        recipes.dry_run(client, Transaction("t", [Transfer.capture("", "hold")]))
+
+
+def test_a_checkpoint_stays_the_same_and_notices_a_missing_event(client):
+    assert client.create(recipes.split("sale", "bank", 1999, SHARES))
+    events = list(client.changes(follow=False))
+    kept = recipes.checkpoint(events, len(events))
+    assert client.create(Transfer("later", "bank", "ann", 1))
+
+    assert recipes.checkpoint(client.changes(follow=False), len(events)) == kept
+    assert recipes.checkpoint(events[:-3] + events[-2:], len(events)) != kept
+    with pytest.raises(ValueError, match="lack number"):
+        recipes.checkpoint(events[:-1], len(events))
