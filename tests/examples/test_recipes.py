@@ -98,7 +98,7 @@ def test_a_dry_run_changes_nothing_and_gives_the_real_result(client):
     for number in range(40):
         debit, credit = rng.sample([*wallets, "bank"], 2)
         leg = Transfer("", debit, credit, rng.randrange(300), flags=rng.choice([0, 0, TransferFlag.PENDING]))
-        conditions = [Condition(debit, balance_min=0, with_holds=True)] if number % 4 == 0 else []
+        conditions = [Condition(debit, balance_min=0, with_holds=True)] if number % 2 == 0 else []
         transaction = Transaction(f"t{number}", [leg], conditions)
         guess = recipes.dry_run(client, transaction)
         real = client.create_transaction(transaction)
