@@ -15,6 +15,14 @@ pytestmark = pytest.mark.long
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 PROGRAMS = Path(sys.prefix, "programs")
+TYPE_CHECKS = """
+const later: [Schemas["Problem"]["code"], Schemas["ChangeView"]["kind"]] = ["a_later_code", "a.later_kind"];
+const known: [Schemas["KnownCode"], Schemas["KnownKind"]] = ["quota", "hold.expired"];
+// @ts-expect-error
+const misspeltCode: Schemas["KnownCode"] = "exceeds_credit";
+// @ts-expect-error
+const misspeltKind: Schemas["KnownKind"] = "hold.expird";
+"""
 
 
 def run(*command, cwd, **environment):
@@ -89,9 +97,11 @@ def test_the_marketplace_drops_repeats_and_undoes_what_was_lost(monkeypatch):
 def test_a_typescript_client_is_generated_from_the_document_compiles_and_pays(up, tmp_path):
     for name in ("package.json", "pay.ts"):
         shutil.copy(EXAMPLES / "typescript" / name, tmp_path)
+    with (tmp_path / "pay.ts").open("a") as program:
+        program.write(TYPE_CHECKS)
     (tmp_path / "node_modules").symlink_to(PROGRAMS / "typescript" / "node_modules")
     path = f"{PROGRAMS / 'bin'}{os.pathsep}{os.environ['PATH']}"
 
     printed = run("npm", "start", "--no-update-notifier", cwd=tmp_path, API=up[1], PATH=path)
 
-    assert printed[-2:] == [f"paid: {2**53 + 1}", "refused: exceeds_credits, retry: new_id"]
+    assert printed[-3:] == ["Ann has too little money", f"paid: {2**53 + 1}", "refused: exceeds_credits, retry: new_id"]

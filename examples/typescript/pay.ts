@@ -7,6 +7,9 @@ import type { components, paths } from "./raftpay.js";
 
 type Schemas = components["schemas"];
 
+// `code` and `kind` are strings, because a later release may add values. Compare them like this, and a typo does not compile.
+const hasCode = (problem: Schemas["Problem"], code: Schemas["KnownCode"]) => problem.code === code;
+
 const headers = process.env.TOKEN ? { Authorization: `Bearer ${process.env.TOKEN}` } : {};
 const api = createClient<paths>({ baseUrl: process.env.API, headers });
 
@@ -28,6 +31,7 @@ await api.PUT("/v1/accounts/{id}", { params: { path: { id: "ts-ann" } }, body: {
 const amount = 2n ** 53n + 1n;
 const paid = await pay("ts/1", { debit_account: "ts-bank", credit_account: "ts-ann", amount: `${amount}` });
 const refused = await pay("ts/2", { debit_account: "ts-ann", credit_account: "ts-bank", amount: `${amount + 1n}` });
+if ("happened" in refused && hasCode(refused, "exceeds_credits")) console.log("Ann has too little money");
 for (const result of [paid, refused]) {
   console.log("happened" in result ? `refused: ${result.code}, retry: ${result.retry}` : `paid: ${BigInt(result.amount)}`);
 }

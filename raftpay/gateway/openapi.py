@@ -11,6 +11,8 @@ import raftpay
 from raftpay.gateway.fields import Id, ShownId
 from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPEAT, REPLAYED, WAIT, Route
+from raftpay.ledger import CreateAccountResult, CreateTransferResult, OperatorResult
+from raftpay.ledger.query.changes import CHANGE_KINDS
 from raftpay.webhooks import WebhookBody
 
 Json = dict[str, Any]
@@ -88,7 +90,7 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
         "webhooks": {"event": {"post": _webhook(schema_of[WebhookBody])}},
         "security": [{"token": []}] if has_tokens else [],
         "components": {
-            "schemas": components,
+            "schemas": components | _known_values(),
             "responses": {str(status): _problem(status, schema_of[Problem]) for status in _statuses()},
             "securitySchemes": {
                 "token": {"type": "http", "scheme": "bearer", "description": "From `raftpay access add`."}
@@ -97,6 +99,24 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
     }
     # Our patterns end in `\Z`, because Python's `$` accepts a final newline. Other languages need `$` instead.
     return msgspec.json.decode(msgspec.json.encode(whole).replace(rb'\\Z"', b'$"'), type=Json)
+
+
+def _known_values() -> Json:
+    """Return today's values of `code` and `kind`. The fields stay strings, so that a client accepts later values."""
+    results = (*CreateAccountResult, *CreateTransferResult, *OperatorResult)
+    refusals = [result.wire_name for result in results if not result.is_ok]
+    return {
+        "KnownCode": {
+            "description": "What a problem's `code` can be in this release. Later releases may add values.",
+            "type": "string",
+            "enum": sorted({*KINDS, *refusals}),
+        },
+        "KnownKind": {
+            "description": "What an event's `kind` can be in this release. Later releases may add values.",
+            "type": "string",
+            "enum": sorted({*CHANGE_KINDS, "ledger.rewound", "relay.test"}),
+        },
+    }
 
 
 def _webhook(schema: Json) -> Json:

@@ -117,6 +117,8 @@ class Browser(webdriver.Firefox):
         return self.wait(lambda: set(self.texts("#node-list .leader b")) - {other_than}).pop()
 
     def order(self, node: str, action: str) -> None:
+        if self.one(f'[data-node="{node}"] .faults').get_attribute("open") is None:
+            self.one(f'[data-node="{node}"] .faults summary').click()
         self.one(
             f'[data-node="{node}"] [data-action="{action}"]:not([aria-busy="true"], [aria-disabled="true"])'
         ).click()
@@ -156,6 +158,7 @@ def take_picture(file: Path) -> None:
         time.sleep(16)
         page.one("#kill-leader").click()
         time.sleep(17)
+        page.one(f'[data-node="{paused}"] .faults summary').click()
         page.execute_script("document.documentElement.style.overflow = 'hidden'")
         bottom = page.execute_script("return document.querySelector('#nodes').getBoundingClientRect().bottom")
         page.resize(1240, round(bottom) + 13)

@@ -8,6 +8,7 @@ from urllib.parse import quote, urlencode
 
 import pytest
 from selenium.webdriver import ActionChains, Keys
+from selenium.webdriver.common.by import By
 
 from raftpay import AsyncClient, Client
 from raftpay.gateway import server
@@ -155,6 +156,19 @@ def test_a_phone_need_not_scroll_sideways(up, page):
     assert widths[0] <= widths[1] == 360
 
 
+def test_the_faults_of_each_node_are_in_one_menu(up, page):
+    def shown_buttons():
+        return [one for one in page.find_elements(By.CSS_SELECTOR, "#node-list button") if one.is_displayed()]
+
+    page.one('[data-node="n3"] .faults summary')
+    assert shown_buttons() == []
+
+    tab_to(page, '[data-node="n1"] .faults summary')
+    press(page, Keys.ENTER)
+
+    assert [button.get_attribute("aria-label")[-2:] for button in shown_buttons()] == ["n1"] * 10
+
+
 def test_a_foreign_page_cannot_press_the_buttons(up):
     web, _ = up
 
@@ -260,6 +274,7 @@ def test_a_ledger_that_does_not_balance_is_not_called_healthy(page, tmp_path):
             page.get(web.url)
             page.wait_for_text("#totals .bad", "NO")
             page.wait_for_text("#sentence", "The ledger does not balance")
+            assert page.one("#verdict").get_attribute("data-tone") == "loss"
 
     with_money_from_nowhere(tmp_path, look)
 
@@ -274,6 +289,7 @@ def test_a_plain_gateway_has_no_buttons_and_says_that_its_cluster_does_not_answe
 
         page.get(f"{web.url}/docs")
         page.wait_for_text("h3", "GET /v1/activity")
+        page.wait_for_text("#KnownCode", "exceeds_credits")
         assert not re.search(r"undefined|\[object", page.texts("main")[0])
 
 

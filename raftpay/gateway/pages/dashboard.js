@@ -34,8 +34,10 @@ function verdict() {
   const { cluster, diagnosis } = seen;
   const time = `As of ${clock(seen.at / 1000)}.`;
   if (cluster.id === null) return ["bad", "The cluster does not answer: the gateway reaches none of its nodes.", time];
-  if (state.isUnbalanced) return ["warn", "The ledger does not balance.", `Stop payments, and run raftpay check. ${time}`];
+  if (state.isUnbalanced) return ["loss", "The ledger does not balance.", `Stop payments, and run raftpay check. ${time}`];
   if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${time}`];
+  const loss = diagnosis.findings.find((one) => one.condition === "loss_open");
+  if (loss) return ["loss", diagnosis.summary, `${loss.effect} ${time}`];
   const critical = diagnosis.findings.find((one) => one.is_critical);
   if (critical) return ["warn", diagnosis.summary, `${critical.effect} ${time}`];
   const tone = diagnosis.findings.length || diagnosis.pending.length ? "warn" : "good";
@@ -91,7 +93,7 @@ function draw() {
   document.body.classList.toggle("stale", !isKnown);
   write(byId("sentence"), sentence);
   write(byId("subline"), subline);
-  document.title = { good: "raftpay", warn: "Needs attention · raftpay", bad: "No payments · raftpay", unknown: "No answer · raftpay" }[tone];
+  document.title = { good: "raftpay", warn: "Needs attention · raftpay", loss: "Needs attention · raftpay", bad: "No payments · raftpay", unknown: "No answer · raftpay" }[tone];
   drawTester(state.testing);
   drawTimeline(state.testing);
   drawNodes(state.seen, state.testing, isKnown);

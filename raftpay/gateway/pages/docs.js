@@ -77,6 +77,7 @@ const errors = Object.entries(api.components.responses).map(([status, reply]) =>
   [[status], typeOf(Object.values(reply.content)[0].schema), marked(reply.description)]);
 main.append(element("section", { id: "errors" }, element("h2", {}, "Errors"), table("Any operation may answer", errors)));
 for (const [name, schema] of Object.entries(api.components.schemas).sort()) {
-  main.append(element("section", { id: name }, element("h3", {}, name), ...paragraphs(schema.description), fields("Fields", schema)));
+  const content = schema.enum ? element("p", {}, ...typeOf(schema)) : fields("Fields", schema);
+  main.append(element("section", { id: name }, element("h3", {}, name), ...paragraphs(schema.description), content));
 }
 document.getElementById(location.hash.slice(1))?.scrollIntoView();

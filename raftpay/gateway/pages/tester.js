@@ -32,7 +32,8 @@ export function nodeButtons(node) {
     return onClick(button, () => ["v1/tester/node", { node, action: button.dataset.action }]);
   };
   const buttons = Array.from({ length: 10 }, make);
-  const whole = element("p", { class: "orders" }, ...buttons);
+  const summary = element("summary", { "aria-label": `Faults of ${node}` }, "Faults");
+  const whole = element("details", { class: "faults" }, summary, element("p", { class: "orders" }, ...buttons));
 
   function update(process) {
     whole.hidden = !process;
