@@ -162,10 +162,13 @@ class RepeatingWorker(StoreWorker):
         replaced: list[StepRunner] = []
         timer: asyncio.TimerHandle
 
-        def repeat(waited_s: float) -> None:
-            nonlocal timer
+        def replace_thread() -> None:
             replaced.append(self._thread)
             self._thread = self._threads(loop)
+
+        def repeat(waited_s: float) -> None:
+            nonlocal timer
+            replace_thread()
             _submit(self._thread, work, outcome)
             timer = loop.call_later(2 * waited_s, repeat, 2 * waited_s)
 
@@ -177,5 +180,7 @@ class RepeatingWorker(StoreWorker):
                 return await outcome
         finally:
             timer.cancel()
+            if replaced:
+                replace_thread()  # The last repeat may still run, and the next call must not wait for it.
             for thread in replaced:
                 thread.leave()

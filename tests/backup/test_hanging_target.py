@@ -1,6 +1,7 @@
 """The continuous backup must not keep a node from answering, nor from ending."""
 
 import asyncio
+import itertools
 import socket
 import threading
 from pathlib import Path
@@ -81,3 +82,26 @@ def test_a_large_upload_gets_more_time_before_it_is_repeated(monkeypatch, size_b
     asyncio.run(run())
 
     assert (len(attempts) > 1) == is_repeated
+
+
+def test_a_call_does_not_wait_for_the_needless_repeat_of_the_one_before(monkeypatch):
+    monkeypatch.setattr("raftpay.backup.worker._PATIENCE_S", 0.01)
+    turns, is_repeated, is_over = itertools.count(), threading.Event(), threading.Event()
+
+    def slow() -> None:
+        if next(turns):
+            is_repeated.set()
+            is_over.wait(60)
+        is_repeated.wait(60)
+
+    async def run() -> str:
+        worker = RepeatingWorker(None, StepThread, PaymentCalls())
+        await worker.run(slow)
+        monkeypatch.setattr("raftpay.backup.worker._PATIENCE_S", 3600.0)
+        try:
+            return await asyncio.wait_for(worker.run(lambda: "done"), 10)
+        finally:
+            is_over.set()
+            await worker.stop()
+
+    assert asyncio.run(run()) == "done"
