@@ -545,8 +545,8 @@ def test_two_of_five_hosts_cannot_open_the_ledger(backup: Backup) -> None:
 
     async def scenario() -> None:
         async with running(config, "n1", "n2") as (cluster, client):
-            await until(lambda: cluster.nodes["n2"].raft.is_voter)
-            asking = await cluster.client(await cluster.leader())
+            await until(lambda: cluster.nodes["n1"].raft.missing_copies == ["n3", "n4", "n5"])
+            asking = await cluster.client(cluster.nodes["n1"])
             assert "restore and start n3, n4, n5" in (await asking.refusal("open_books"))[1]
 
             await cluster.start("n3", sizes=SIZES)

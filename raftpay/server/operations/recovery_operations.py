@@ -203,6 +203,9 @@ class EpochOperations:
                 )
 
     def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
+        # A leader with too few nodes commits nothing, and so never becomes ready.
+        if self._raft.missing_copies and self._refuse_without_majority(call):
+            return
         self._check_may_open()
         if self._refuse_without_majority(call):
             return
@@ -235,7 +238,8 @@ class EpochOperations:
         absent = [name for name, member in members.items() if not member.is_voter]
         if self._machine.epoch.is_open or 2 * len(absent) < len(members):
             return False
-        call.refuse(UNAVAILABLE, f"too few nodes have joined this cluster: restore and start {', '.join(absent)}")
+        needed = ", ".join(self._raft.missing_copies or absent)
+        call.refuse(UNAVAILABLE, f"too few nodes have joined this cluster: restore and start {needed}")
         return True
 
     def _restore_time(self) -> int:
