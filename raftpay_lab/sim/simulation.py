@@ -145,7 +145,8 @@ class Simulation:
         self.lasting = run.lasting or (LastingFaults.draw(run.seed, scenario) if run.has_lasting_faults else None)
         self.progress: ProgressChecker | None = None
         if self.lasting is not None and self.lasting.target_latency_s:
-            settings = settings.with_usual_request_timeout()
+            # A log of a few KiB would be compacted away within one round trip to such a target.
+            settings = settings.with_usual_request_timeout().with_long_log()
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)
         self.backup = SimBackup(run.seed, scenario, self.schedule, self.invariants, settings.replica.sizes)

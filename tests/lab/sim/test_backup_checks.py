@@ -19,7 +19,7 @@ from raftpay_lab.sim.scenarios.backup_scenario import (
     BackupScenario,
     draw_scenario,
 )
-from raftpay_lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
+from raftpay_lab.sim.simulation import FAULTS_MIN_S, SimPlan, Simulation, simulate, without_logs_and_gc
 from raftpay_lab.sim.world.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
 from raftpay_lab.sim.world.runtime import SimScheduler
 from tests.lab.sim.mutations import backups, standbys
@@ -30,7 +30,7 @@ URL = "s3://sim/backup"
 
 
 def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(simulator) -> None:
-    losses = tuple((6.0, kind) for kind in (BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES))
+    losses = tuple((FAULTS_MIN_S - 0.5, kind) for kind in (BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES))
     lines: list[str] = []
 
     outcome = simulate(
