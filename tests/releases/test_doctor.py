@@ -1,4 +1,4 @@
-"""The doctor during an upgrade, when some nodes keep no indicators."""
+"""The doctor before an upgrade, with nodes that keep no indicators."""
 
 import asyncio
 
@@ -9,14 +9,13 @@ from raftpay.admin.bootstrap import try_bootstrap
 from raftpay.admin.doctor import diagnose
 from raftpay.health.doctor import Doctor
 from raftpay.protocol import Founded
-from tests.releases.table import PRESENT, RELEASES
+from tests.releases.table import RELEASES
 
 
 @pytest.mark.medium
-def test_nodes_of_the_last_release_are_examined_as_far_as_they_tell(make_nodes, code_of):
-    nodes = make_nodes("mixed")
-    nodes.run(code_of(RELEASES[1]), "n1", "n2")
-    nodes.run(PRESENT, "n3")
+def test_nodes_of_an_old_release_are_examined_as_far_as_they_tell(make_nodes, code_of):
+    nodes = make_nodes("old")
+    nodes.run(code_of(RELEASES[1]), "n1", "n2", "n3")
     nodes.wait(lambda: isinstance(try_bootstrap(nodes.config, settled_s=0), Founded) or None, 60, "it is not founded")
     nodes.wait_ready()
     addresses = {name: nodes.address(name) for name in nodes.names}
@@ -35,4 +34,4 @@ def test_nodes_of_the_last_release_are_examined_as_far_as_they_tell(make_nodes, 
     nodes.wait(is_missed, 60, "n1 is not found to be down", pause_s=0.5)
 
     assert {"node_down", "no_quorum"}.isdisjoint(one.cause for one in diagnosis.findings)
-    assert [note[:2] for note in diagnosis.notes if "older releases" in note] == ["n1", "n2"]
+    assert [note[:2] for note in diagnosis.notes if "older releases" in note] == ["n1", "n2", "n3"]
