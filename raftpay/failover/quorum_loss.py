@@ -39,11 +39,11 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, events_in, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
+from raftpay.storage.advice import without_advice
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
-from raftpay.storage.journal_format import without_advice
 from raftpay.storage.marker_files import check_not_diverged
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore

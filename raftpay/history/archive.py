@@ -46,10 +46,10 @@ from raftpay.history.missing import (
 from raftpay.history.parquet.store import ParquetStore, TableStore
 from raftpay.history.summaries import SummaryFiles, summary_of
 from raftpay.ledger.sealed_history import SegmentRows
+from raftpay.storage.advice import REBUILD_ADVICE, without_advice
 from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, temporary_name
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 from raftpay.storage.overlay import file_in_memory
 from raftpay.storage.snapshots import SUMMARY_SUFFIX, StateFile
 

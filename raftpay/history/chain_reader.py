@@ -25,9 +25,9 @@ from raftpay.history.columns import TRANSFERS, SegmentColumns, TableColumns, gen
 from raftpay.history.files import try_open_derived
 from raftpay.history.index.lookup_format import LookupHeader, read_header
 from raftpay.history.parquet.store import ExpectedRows, TableStore
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import Disk
-from raftpay.storage.journal_format import REBUILD_ADVICE
 
 _NO_FILES: Final[dict[str, list[str]]] = {}
 NO_SUBSTITUTES: Final[Mapping[str, str]] = MappingProxyType({})

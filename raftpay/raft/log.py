@@ -20,12 +20,12 @@ from raftpay.raft.configurations import (
     decode_members,
     encode_members,
 )
+from raftpay.storage.advice import REBUILD_ADVICE, without_advice
 from raftpay.storage.entry_types import MEMBERS as MEMBERS
 from raftpay.storage.entry_types import NO_OP as NO_OP
 from raftpay.storage.entry_types import REGULAR as REGULAR
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal
-from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, expand_file_lists
 
 # At most this many bytes of entries are applied in one go, so that the event loop is never blocked for long.

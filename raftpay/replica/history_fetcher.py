@@ -24,8 +24,8 @@ from raftpay.protocol.status import HistoryInfo
 from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.messages import FileDamaged
 from raftpay.raft.node import RaftNode
+from raftpay.storage.advice import without_advice
 from raftpay.storage.background import BackgroundWorker, pause
-from raftpay.storage.journal_format import without_advice
 from raftpay.storage.snapshots import StateFile
 
 logger = logging.getLogger("raftpay.node")

@@ -34,11 +34,12 @@ from raftpay.protocol import ScrubInfo
 from raftpay.raft.io.file_transfer import entry_name, write_chunk
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.node import RaftNode
+from raftpay.storage.advice import REBUILD_ADVICE, without_advice
 from raftpay.storage.atomic_files import temporary_name
 from raftpay.storage.background import BackgroundWorker, Steps, pause
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
-from raftpay.storage.journal_format import REBUILD_ADVICE, RECORD_HEADER_BYTES, without_advice
+from raftpay.storage.journal_format import RECORD_HEADER_BYTES
 from raftpay.storage.journal_scrub import ExpectedSegment, SegmentDamage, check_segment
 from raftpay.storage.marker_files import read_scrub_position, save_scrub_position
 from raftpay.storage.segment import segment_name

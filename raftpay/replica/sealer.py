@@ -15,8 +15,8 @@ from raftpay.history.balance_checksums import BalanceChecksums
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
+from raftpay.storage.advice import without_advice
 from raftpay.storage.background import BackgroundWorker, Steps
-from raftpay.storage.journal_format import without_advice
 from raftpay.storage.table_files import is_table_file
 
 logger = logging.getLogger("raftpay.node")

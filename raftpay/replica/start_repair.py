@@ -22,11 +22,11 @@ from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport
 from raftpay.raft.log import RaftLog
 from raftpay.raft.options import RaftOptions
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
+from raftpay.storage.advice import REBUILD_ADVICE, without_advice
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
-from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 from raftpay.storage.snapshots import SnapshotStore, StateFile, expand_file_lists, is_segment_file, part_name
 from raftpay.storage.table_files import is_table_file
 

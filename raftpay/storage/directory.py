@@ -30,9 +30,9 @@ from typing import Final
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole, save_durably, temporary_name
 from raftpay.storage.disk import RealDisk, storage_error
-from raftpay.storage.journal_format import REBUILD_ADVICE
 from raftpay.storage.marker_files import forget_history_key
 from raftpay.storage.ownership import inherit_owner_below, make_folders, open_or_create
 

@@ -19,9 +19,10 @@ import msgspec
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DataDirectoryError, DiskFullError, FormatVersionError, StorageError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole, save_durably, temporary_name
 from raftpay.storage.disk import Disk
-from raftpay.storage.journal_format import REBUILD_ADVICE, SEGMENT_HEADER_BYTES
+from raftpay.storage.journal_format import SEGMENT_HEADER_BYTES
 from raftpay.storage.segment import segment_number
 
 HARD_STATE_NAME = "hard_state"

@@ -25,6 +25,7 @@ import msgspec
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.disk import SECTOR_BYTES
 
 FORMAT_VERSION: Final = 1
@@ -45,16 +46,6 @@ SUPERBLOCK_SLOT_BYTES: Final = 4096
 _SUPERBLOCK_MAGIC = b"raftpayM"
 _SUPERBLOCK = struct.Struct("<8sIQQIQQQQ")
 _U64 = struct.Struct("<Q")
-
-REBUILD_ADVICE: Final = (
-    "This node does not start. `raftpay node rebuild` moves its data aside; started again, the node fetches everything "
-    "from its peers, and `raftpay node ready` succeeds once it has it"
-)
-
-
-def without_advice(error: object) -> str:
-    """Return an error's text without the advice to rebuild the node, for cases where a rebuild could lose data."""
-    return str(error).removesuffix(f". {REBUILD_ADVICE}")
 
 
 def cluster_hash(cluster_id: str) -> int:

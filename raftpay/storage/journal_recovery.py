@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from raftpay.errors import CorruptionError, StorageError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.journal_format import (
-    REBUILD_ADVICE,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
     SegmentHeader,

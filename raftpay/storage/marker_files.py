@@ -28,10 +28,10 @@ from typing import Final
 import msgspec
 
 from raftpay.errors import DiskFullError, DivergedLedgerError, StorageError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole, run_steps, save_durably, write_file
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, RealDisk
-from raftpay.storage.journal_format import REBUILD_ADVICE
 
 logger = logging.getLogger("raftpay.node")
 

@@ -7,8 +7,9 @@ from array import array
 from bisect import bisect_right
 
 from raftpay.errors import DamagedFileError, UnreadableError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.disk import ZERO_SLICE_BYTES, Disk, DiskFile
-from raftpay.storage.journal_format import REBUILD_ADVICE, SEGMENT_HEADER_BYTES, SegmentHeader, decode_payload
+from raftpay.storage.journal_format import SEGMENT_HEADER_BYTES, SegmentHeader, decode_payload
 
 _ZEROS = bytes(ZERO_SLICE_BYTES)
 _SHORT_BYTES = 64 * 1024

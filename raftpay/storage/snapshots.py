@@ -28,10 +28,11 @@ import msgspec
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, FormatVersionError, StorageError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import put_in_place, read_whole, write_file
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.journal_format import REBUILD_ADVICE, check_cluster, cluster_hash
+from raftpay.storage.journal_format import check_cluster, cluster_hash
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.table_files import (
     KIND_PATTERN,

@@ -16,9 +16,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.journal_format import (
-    REBUILD_ADVICE,
     SUPERBLOCK_SLOT_BYTES,
     SuperblockSlot,
     check_cluster,

@@ -19,10 +19,10 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DamagedFileError, StorageError
+from raftpay.storage.advice import REBUILD_ADVICE, without_advice
 from raftpay.storage.atomic_files import put_in_place, temporary_name, write_temporary
 from raftpay.storage.background import STEP_BYTES
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 
 TABLES_FOLDER: Final = "tables"
 KIND_PATTERN: Final = "[a-z]{1,16}"

@@ -18,8 +18,8 @@ from raftpay.errors import (
 )
 from raftpay.raft.messages import FileFetch, Heartbeat, SnapshotOffer, decode, encode
 from raftpay.raft.state_machine import RETRY_S, SnapshotOptions
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.background import Steps
-from raftpay.storage.journal_format import REBUILD_ADVICE
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotResult, SnapshotStore, StateFile, encode_list, part_name
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.raft.engine_group import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once

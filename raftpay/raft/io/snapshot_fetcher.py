@@ -20,8 +20,8 @@ from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.io.file_transfer import Download, FileTransfers, write_chunk
 from raftpay.raft.messages import FileDamaged, SnapshotOffer
 from raftpay.raft.state_machine import RETRY_S, StateMachine
+from raftpay.storage.advice import without_advice
 from raftpay.storage.background import Steps, StepsDone
-from raftpay.storage.journal_format import without_advice
 from raftpay.storage.snapshots import (
     FOLDER,
     SnapshotInfo,

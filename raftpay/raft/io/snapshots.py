@@ -17,9 +17,10 @@ from raftpay.raft.io.snapshot_fetcher import Install, SnapshotFetcher
 from raftpay.raft.messages import SnapshotOffer
 from raftpay.raft.rules.timing import Clock
 from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts, StateSnapshot
+from raftpay.storage.advice import without_advice
 from raftpay.storage.background import Steps
 from raftpay.storage.journal import Journal
-from raftpay.storage.journal_format import cluster_hash, without_advice
+from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, SnapshotStore, StateFile
 
 

@@ -26,12 +26,12 @@ from raftpay.ledger.slices import DiskJob, LongWork, RunJob
 from raftpay.log import log_line
 from raftpay.server.payment_priority import SLICE_S, PaymentPriority
 from raftpay.server.rpc.calls import OVERLOADED, QUERY_LACKS_HISTORY, UNAVAILABLE, Call, CallerConnection, RefusalSender
+from raftpay.storage.advice import without_advice
 from raftpay.wire.fair_share import FairShare
 
 # RaftNode is imported only for type checking, so that the in-memory test ledger needs no server libraries.
 if TYPE_CHECKING:
     from raftpay.raft.node import RaftNode
-from raftpay.storage.journal_format import without_advice
 
 logger = logging.getLogger("raftpay.node")
 
