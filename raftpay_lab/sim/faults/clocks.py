@@ -47,19 +47,24 @@ def begin(rng: random.Random, seed: int, members: Sequence[HasWallClock]) -> Non
 
 
 def set_wrong(
-    members: Sequence[HasWallClock], member: HasWallClock, rng: random.Random, now_s: Callable[[], float]
+    members: Sequence[HasWallClock],
+    member: HasWallClock,
+    rng: random.Random,
+    now_s: Callable[[], float],
+    *,
+    spares: int,
 ) -> Callable[[], None] | None:
     """Set one node's clock wrong and return a function that corrects it. Return None if too many clocks are wrong.
 
-    Two clocks may be wrong at once only if `members` has five nodes. With four or six, one node is there to be added
-    later, so the membership changes during the run.
+    Two clocks may be wrong at once only if `members` has five nodes and no `spares`. With four or six, one node is there
+    to be added later, so the membership changes during the run.
     """
     wrong = {member.name} | {
         other.name
         for other in members
         if abs(other.wall_offset_ns) > RIGHT_S * 1e9 or now_s() < other.clock_right_s + BELIEVED_S
     }
-    if len(wrong) > (2 if len(members) == 5 else 1):
+    if len(wrong) > (2 if len(members) == 5 and not spares else 1):
         return None
     size_s = rng.choice(SIZES_S)
     member.wall_offset_ns = int(rng.choice([-1, 1]) * rng.uniform(size_s / 2, size_s) * 1e9)

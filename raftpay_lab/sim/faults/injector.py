@@ -522,7 +522,8 @@ class FaultInjector:
         if member.world.site.suspend is SuspendKind.VM_PAUSE:
             # Only the wall clock reveals a VM pause, so raftpay makes no promise if that clock is also wrong.
             return self._miss()
-        return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s) or self._miss()
+        spares = len(member.world.layout.spares)
+        return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s, spares=spares) or self._miss()
 
     def _transfer(self, _fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None] | None:
         return None if member.hand_over() else self._miss()
