@@ -36,6 +36,11 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: raftpay-gateway}
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftpay-gateway}
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true

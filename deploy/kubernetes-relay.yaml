@@ -32,6 +32,11 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: raftpay-relay}
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftpay-relay}
       automountServiceAccountToken: false
       # A stop waits for the requests in flight.
       terminationGracePeriodSeconds: 30

@@ -78,3 +78,12 @@ def test_an_image_gets_no_secret_of_a_site_and_no_module_compiled_outside(tmp_pa
 
     assert private
     assert [path for path in (*private, Path("ledger.so")) if not any(map(path.match, anywhere))] == []
+
+
+@pytest.mark.parametrize("name", ["kubernetes", "kubernetes-gateway", "kubernetes-relay"])
+def test_the_pods_of_a_manifest_spread_over_zones(name: str) -> None:
+    pod = list(yaml.safe_load_all((ROOT / f"deploy/{name}.yaml").read_text()))[-1]["spec"]["template"]
+
+    spread = {one["topologyKey"]: one["labelSelector"] for one in pod["spec"]["topologySpreadConstraints"]}
+
+    assert spread["topology.kubernetes.io/zone"] == {"matchLabels": pod["metadata"]["labels"]}
