@@ -330,17 +330,25 @@ def parse(text: str, path: Path) -> ClusterConfig:
 
 
 def render_local(
-    *, cluster_id: str, ports: Sequence[tuple[int, int]], metrics_ports: Sequence[int] = (), spares: int = 0
+    *,
+    cluster_id: str,
+    ports: Sequence[tuple[int, int]],
+    metrics_ports: Sequence[int] = (),
+    spares: int = 0,
+    zones: Mapping[str, str] | None = None,
+    leader_zone: str = "",
 ) -> str:
     """Return the text of a new cluster file for nodes n1, n2 … on this machine, with all other keys at their defaults.
 
     `ports` has each node's peer port and client port. `metrics_ports` has one port for each node, or is empty. The last
-    `spares` nodes are spares. Raises ConfigError if the result would be invalid.
+    `spares` nodes are spares. `zones` maps each node to its zone. Raises ConfigError if the result would be invalid.
     """
+    check_zones([f"n{number}" for number in range(1, len(ports) + 1)], zones or {}, leader_zone)
     lines = [
         "# Created by `raftpay up`. All other keys have their defaults: cluster.example.toml lists and explains them.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
+        *([f"leader_zone = {json.dumps(leader_zone)}"] if leader_zone else []),
         *(["development = true  # One node is not fault tolerant."] if len(ports) == 1 else []),
     ]
     for number, (peer, client) in enumerate(ports, start=1):
@@ -351,11 +359,22 @@ def render_local(
             f'client = "127.0.0.1:{client}"',
             *(f'metrics = "127.0.0.1:{port}"' for port in metrics_ports[number - 1 : number]),
             f'data = "n{number}"',
+            *([f"zone = {json.dumps(zones[f'n{number}'])}"] if zones else []),
             *(["spare = true"] if number > len(ports) - spares else []),
         ]
     text = "\n".join(lines) + "\n"
     parse(text, Path("new cluster.toml"))
     return text
+
+
+def check_zones(nodes: Sequence[str], zones: Mapping[str, str], leader_zone: str) -> None:
+    """Raise ConfigError unless `zones` places all nodes of a new cluster or none, and `leader_zone` is one of them."""
+    if unknown := [name for name in zones if name not in nodes]:
+        raise ConfigError(f"--zone: there is no node {unknown[0]!r}; the nodes are {_listed(nodes)}")
+    if zones and (unplaced := [name for name in nodes if name not in zones]):
+        raise ConfigError(f"--zone: found no zone for {_listed(unplaced)}, expected one for every node")
+    if leader_zone and leader_zone not in zones.values():
+        raise ConfigError(f"--leader-zone: no node is in {leader_zone!r}, expected a zone that --zone names")
 
 
 class _Reader:

@@ -25,7 +25,7 @@ from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.atomic_file import replace_atomically
 from raftpay.backup.keys import BackupKeys, make_key_files
-from raftpay.config import ClusterConfig, NodeConfig, name_complaint, parse
+from raftpay.config import ClusterConfig, NodeConfig, check_zones, name_complaint, parse
 from raftpay.errors import ConfigError
 from raftpay.protocol import MemberInfo
 from raftpay.storage.directory import IDENTITY_NAME as DIRECTORY_IDENTITY
@@ -132,6 +132,8 @@ def make_cluster(
     metrics_port: int = 0,
     standby_of: PrimarySettings | None = None,
     spares: Container[str] = (),
+    zones: Mapping[str, str] | None = None,
+    leader_zone: str = "",
     backup: str = "",
     lease_s: float | None = None,
     is_synchronous: bool = False,
@@ -140,11 +142,13 @@ def make_cluster(
 
     `hosts` maps each node name to the host name or address at which clients and peers reach the node. Several nodes on
     one host get consecutive ports. A `metrics_port` of 0 disables metrics. `backup` is the URL of an encrypted
-    backup, whose keys are created too, and `lease_s` and `is_synchronous` are its settings. Raises ConfigError if the
-    arguments do not describe a valid cluster, or if the folder exists.
+    backup, whose keys are created too, and `lease_s` and `is_synchronous` are its settings. `zones` maps each node to
+    its zone. Raises ConfigError if the arguments do not describe a valid cluster, or if the folder exists.
     """
     inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
-    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
+    check_zones(list(hosts), zones or {}, leader_zone)
+    head = [f"leader_zone = {json.dumps(leader_zone)}", *inherited.head] if leader_zone else inherited.head
+    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), head, spares=spares, zones=zones or {})
     text += _backup_section(backup, lease_s, is_synchronous=is_synchronous) if backup else inherited.sections
     config = parse(text, folder / "cluster.toml")
     for node in config.nodes.values():
@@ -255,7 +259,13 @@ def _copy(files: Mapping[str, Path], folder: Path) -> None:
 
 
 def _render(
-    cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], head: list[str], spares: Container[str]
+    cluster_id: str,
+    hosts: Mapping[str, str],
+    ports: tuple[int, int, int],
+    head: list[str],
+    *,
+    spares: Container[str],
+    zones: Mapping[str, str],
 ) -> str:
     lines = [
         "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
@@ -270,6 +280,8 @@ def _render(
         host = bare_host(name, given)
         offset = on_host[host] = on_host.get(host, -1) + 1
         table = node_table(name, host, [port and port + offset for port in ports])
+        if name in zones:
+            table["zone"] = zones[name]
         text += section(f"nodes.{name}", table | ({"spare": True} if name in spares else {}))
     return text
 

@@ -11,7 +11,7 @@ from raftpay.health.conditions import CONDITIONS, STOPPED
 from raftpay.health.findings import Cause, Diagnosis, Finding
 from raftpay.health.model import WINDOW_S, DecisionTree, default_model
 from raftpay.health.observations import ClusterMoment, ObservedNode
-from raftpay.health.setup_notes import quota_notes
+from raftpay.health.setup_notes import quota_notes, zone_notes
 
 _RULES: Final = (
     availability_rules.find_unreachable,
@@ -141,4 +141,6 @@ def _notes(moment: ClusterMoment) -> list[str]:
             )
         elif status is not None and status.uptime_s < WINDOW_S:
             notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
+    voters = {node.name: node.zone for node in moment.nodes if node.is_voter}
+    notes += zone_notes(voters, [node.name for node in moment.nodes if not moment.is_up(node)])
     return notes + quota_notes([status for node in moment.nodes if (status := moment.status(node)) is not None])

@@ -1,8 +1,29 @@
 """Notes on how a cluster is set up. They are no findings: the operator may intend them, so no exit code changes."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from raftpay.protocol import NodeStatus
+
+
+def zone_notes(voters: Mapping[str, str], down: Collection[str] = ()) -> list[str]:
+    """Return a note for each zone whose loss would leave no majority. `voters` maps each voter to its zone, or to "".
+
+    The nodes that are `down` count as lost already, unless that has stopped the cluster, which is a finding.
+    """
+    majority = len(voters) // 2 + 1
+    absent = sorted(name for name in voters if name in down)
+    notes = []
+    for zone in sorted(set(voters.values()) - {""}):
+        outside = [name for name in voters if voters[name] != zone]
+        if len(outside) < majority:
+            notes.append(
+                f"The loss of zone {zone} would stop payments: it has {len(voters) - len(outside)} of the "
+                f"{len(voters)} voters. To survive that, spread them over three zones: see docs/operate/deploy.md#zones"
+            )
+        elif len(set(outside) - set(absent)) < majority <= len(voters) - len(absent):
+            verb = "is" if len(absent) == 1 else "are"
+            notes.append(f"While {', '.join(absent)} {verb} down, the loss of zone {zone} would stop payments.")
+    return notes
 
 
 def quota_notes(statuses: Sequence[NodeStatus]) -> list[str]:

@@ -78,6 +78,8 @@ class LocalCluster:
     directory: created if it does not exist.
     nodes: 3 or 5 for a new cluster, or 1 for development. None means the number in the existing file, or 3.
     spares: the number of additional spare nodes. None means the number in the existing file, or 0.
+    zones: the zone of every node by name, such as {"n1": "paris", …}. None means those in the existing file, or none.
+    leader_zone: the zone whose nodes should lead.
     base_port: peers listen on base_port + 1 …, clients connect to base_port + 101 …. None picks any free ports.
     settings: TOML sections appended to a new cluster.toml, such as "[raft]\\nheartbeat_s = 0.1".
     is_new: bootstrap the cluster even if its cluster.toml existed before.
@@ -90,6 +92,8 @@ class LocalCluster:
         *,
         nodes: int | None = None,
         spares: int | None = None,
+        zones: Mapping[str, str] | None = None,
+        leader_zone: str = "",
         base_port: int | None = None,
         settings: str = "",
         is_new: bool = False,
@@ -99,6 +103,8 @@ class LocalCluster:
         self._environment = environment or {}
         self._is_new = is_new
         self._wanted_nodes, self._wanted_spares = nodes, spares
+        self._wanted_zones = zones or {}
+        self._wanted_leader_zone = leader_zone
         self._wanted_base_port = base_port
         self._settings = settings
         # The open lock file of the directory. It is None before `open` and after the cluster has stopped.
@@ -136,6 +142,14 @@ class LocalCluster:
     def addresses(self) -> list[str]:
         """Return the client addresses of all nodes, whether or not they are running."""
         return [node.client for node in self.config.nodes.values()]
+
+    def nodes_in(self, zone: str) -> list[str]:
+        """Return the names of the nodes in a zone. Raises ConfigError if it has none."""
+        zones = {node.name: node.zone for node in self.config.nodes.values() if node.zone}
+        if zone not in zones.values():
+            known = ", ".join(sorted(set(zones.values()))) or "none, because `raftpay up` was given no --zone"
+            raise ConfigError(f"there is no zone {zone!r}; the zones are {known}")
+        return [name for name in zones if zones[name] == zone]
 
     def address(self, name: str) -> str:
         """Return the client address of the named node."""
@@ -495,12 +509,27 @@ class LocalCluster:
         nodes, spares, base_port = self._wanted_nodes, self._wanted_spares, self._wanted_base_port
         if not self.config_path.exists():
             draft = self.config_path.with_suffix(".new")
-            write_new_config(draft, nodes=nodes or 3, spares=spares or 0, base_port=base_port, settings=self._settings)
+            write_new_config(
+                draft,
+                nodes=nodes or 3,
+                spares=spares or 0,
+                zones=self._wanted_zones,
+                leader_zone=self._wanted_leader_zone,
+                base_port=base_port,
+                settings=self._settings,
+            )
             os.close(create_owned(self._new_path, os.O_WRONLY))
             draft.replace(self.config_path)
         elif self._is_new:
             os.close(create_owned(self._new_path, os.O_WRONLY))
-        return load_matching_config(self.config_path, nodes=nodes, spares=spares, base_port=base_port)
+        return load_matching_config(
+            self.config_path,
+            nodes=nodes,
+            spares=spares,
+            zones=self._wanted_zones,
+            leader_zone=self._wanted_leader_zone,
+            base_port=base_port,
+        )
 
     @property
     def _new_path(self) -> Path:

@@ -31,7 +31,7 @@ Action = Literal[
 
 class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     action: Action
-    # A node's name, or "leader". It is empty for the actions list, ready, heal and down.
+    # A node's name, "leader", or "zone:" and a zone. It is empty for the actions list, ready, heal and down.
     node: str = ""
     # The slowness to inject, for the action "slow". Other actions omit it, since an older supervisor would reject it.
     sickness: Sickness | None = None

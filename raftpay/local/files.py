@@ -1,6 +1,7 @@
 """Writes and checks the cluster.toml of a local cluster, and creates the other files in its directory."""
 
 import secrets
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -18,21 +19,45 @@ def create_owned(path: Path | str, flags: int) -> int:
     return open_or_create(Path(path), flags, 0o666)
 
 
-def write_new_config(path: Path, *, nodes: int, spares: int, base_port: int | None, settings: str) -> None:
+def write_new_config(
+    path: Path,
+    *,
+    nodes: int,
+    spares: int,
+    zones: Mapping[str, str],
+    leader_zone: str,
+    base_port: int | None,
+    settings: str,
+) -> None:
     """Write a cluster file with a new cluster id and free ports. Raises ConfigError if the result is invalid."""
     cluster_id, count = f"local-{secrets.token_hex(4)}", nodes + spares
     ports = free_pairs(count) if base_port is None else fixed_ports(base_port, count)
     # Metrics use any free ports. Ports counted from `base_port` could collide with those of another local cluster.
     metrics_ports = [port for port in free_ports(3 * count) if all(port not in pair for pair in ports)]
-    text = render_local(cluster_id=cluster_id, ports=ports, metrics_ports=metrics_ports, spares=spares)
+    text = render_local(
+        cluster_id=cluster_id,
+        ports=ports,
+        metrics_ports=metrics_ports,
+        spares=spares,
+        zones=zones,
+        leader_zone=leader_zone,
+    )
     text += f"\n{settings}\n" if settings else ""
     with open(path, "w", opener=create_owned) as file:
         file.write(text)
     load(path)
 
 
-def load_matching_config(path: Path, *, nodes: int | None, spares: int | None, base_port: int | None) -> ClusterConfig:
-    """Load a cluster file. Raises ConfigError if its size or ports differ from the arguments; None accepts any."""
+def load_matching_config(
+    path: Path,
+    *,
+    nodes: int | None,
+    spares: int | None,
+    zones: Mapping[str, str],
+    leader_zone: str,
+    base_port: int | None,
+) -> ClusterConfig:
+    """Load a cluster file. Raises ConfigError if its size, zones or ports differ from those that are given."""
     config = load(path)
     sizes = {"nodes": len(config.nodes) - len(config.spares), "spares": len(config.spares)}
     for what, wanted in (("nodes", nodes), ("spares", spares)):
@@ -41,6 +66,12 @@ def load_matching_config(path: Path, *, nodes: int | None, spares: int | None, b
                 f"{path} has {sizes[what]} {what}, not {wanted}: "
                 "a cluster keeps its size; choose another directory for a new one"
             )
+    placed = {node.name: node.zone for node in config.nodes.values()}
+    if (zones and zones != placed) or leader_zone not in ("", config.leader_zone):
+        raise ConfigError(
+            f"{path} has other zones or another leader zone than those given: leave them out, edit the file while the "
+            "cluster is down, or choose another directory"
+        )
     if base_port is not None:
         expected = [f"{LOOPBACK}:{base_port + 101 + number}" for number in range(len(config.nodes))]
         found = [node.client for node in config.nodes.values()]

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.admin.discovery import try_status
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
 from raftpay.local.cluster import LocalCluster
@@ -24,7 +26,7 @@ from raftpay.local.control import (
     encode,
     listen,
 )
-from raftpay.local.sickness import describe_cut
+from raftpay.local.sickness import Sickness, describe_cut
 from raftpay.local.timeline import TimelineReader
 
 _LOOK_S: Final = 0.2
@@ -32,6 +34,8 @@ _LOOK_S: Final = 0.2
 _START_WATCH_S: Final = 10.0
 # At shutdown, the supervisor waits this long for its last replies to reach the clients.
 _LAST_ANSWERS_S: Final = 2.0
+# In place of a node's name, this prefix and a zone stand for all nodes of that zone.
+_ZONE_PREFIX: Final = "zone:"
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -227,6 +231,8 @@ class Supervisor:
             others = [name for name in peers or cluster.names if name not in names]
             message = f"{describe_cut(names, others, request.one_way)}. End that with `raftpay local heal`"
             return self._answer(node=names[0], message=message)
+        if request.sickness is not None:
+            request = replace(request, sickness=self._towards_others(request.sickness, names, leader))
         if request.action == "wipe" and not request.force:
             cluster.check_wipe(names)
         done: list[str] = []
@@ -241,11 +247,26 @@ class Supervisor:
         return self._answer(node=names[0], message="\n".join(done))
 
     def _resolve(self, nodes: Sequence[str], leader: str | None) -> list[str]:
-        """Return the node names, with the word "leader" replaced by the leader's name. Raises for an unknown node."""
+        """Return the node names, with "leader" and "zone:ZONE" replaced by names. Raises for an unknown one."""
         if "leader" in nodes and leader is None:
             raise LocalClusterError("no node leads at the moment: name the node, or try again")
-        names = (leader if node == "leader" and leader is not None else node for node in nodes)
+        names: list[str] = []
+        for node in nodes:
+            if node.startswith(_ZONE_PREFIX):
+                names += self._cluster.nodes_in(node.removeprefix(_ZONE_PREFIX))
+            else:
+                names.append(leader if node == "leader" and leader is not None else node)
         return [self._cluster.config.node(name).name for name in dict.fromkeys(names)]
+
+    def _towards_others(self, sickness: Sickness, names: Sequence[str], leader: str | None) -> Sickness:
+        """Return the sickness with its peers as names. The links among the slowed nodes, as in a zone, stay fast."""
+        if not sickness.peers and len(names) == 1:
+            return sickness
+        peers = self._resolve(sickness.peers, leader) or self._cluster.names
+        others = tuple(name for name in peers if name not in names)
+        if not others and (sickness.link_ms or sickness.loss_percent):
+            raise ConfigError(f"that names no link: only those between {', '.join(names)} and other nodes are slowed")
+        return replace(sickness, peers=others)
 
     def _still_sick(self) -> str:
         return "".join(f"; {name} is still sick" for name in self._cluster.names if str(self._cluster.sickness(name)))

@@ -129,6 +129,12 @@ def test_a_certificate_that_grants_everything_by_default_comes_with_a_warning(tm
         (["--backup=file:///srv/a#b"], "%23"),
         (["--backup=file:///srv/a%0Ab"], "control character"),
         (["--backup=s3:///pay"], "no bucket"),
+        (["--zone=a=n1,n2"], "no zone for n3"),
+        (["--zone=a=n1,n2,n3,n4"], "no node 'n4'"),
+        (["--zone=a=n1,n2", "--zone=b=n2,n3"], "each node once"),
+        (["--zone=a"], "expected ZONE=NODE"),
+        (["--zone=A=n1,n2,n3"], "the zone's name"),
+        (["--leader-zone=a"], "no node is in 'a'"),
         (["--lease=3"], "add --backup"),
         (["--backup=s3://bucket/pay", "--synchronous"], "add --lease"),
         (["--spare=n4=admin@host4"], "expected only a host name"),
@@ -278,6 +284,18 @@ def test_the_gateways_and_relays_of_a_standby_serve_both_sites(tmp_path):
     assert "first-tokens.toml" not in standby
     backup = load(tmp_path / "far/s1/cluster.toml").backup
     assert (backup.lease_s, backup.synchronous) == (3, True)
+
+
+def test_each_site_gets_its_own_zones_and_a_warning_if_one_has_a_majority(tmp_path):
+    zones = "--zone=a=n1,n4", "--zone=b=n2", "--zone=c=n3", "--leader-zone=a"
+    primary = init(tmp_path / "pay", *NAMED, "--spare=n4=host4", *zones, "--backup=s3://bucket/pay")
+    standby = init_standby(tmp_path, "--zone=d=s1,s2", "--zone=e=s3", "--leader-zone=e")
+
+    config = load(tmp_path / "pay/n2/cluster.toml")
+    assert ([node.zone for node in config.nodes.values()], config.leader_zone) == (["a", "b", "c", "a"], "a")
+    assert load(tmp_path / "far/s1/cluster.toml").preferred_leaders == ("s3",)
+    assert (primary.exit_code, "Warning" in primary.stderr) == (ExitCode.OK, False)
+    assert (standby.exit_code, "loss of zone d would stop" in standby.stderr) == (ExitCode.OK, True)
 
 
 def test_a_standby_gets_no_relay_whose_token_the_ledger_lacks(tmp_path):

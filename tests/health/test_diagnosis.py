@@ -1,5 +1,6 @@
 """Each cause is found on the right node, and what only looks like it is not."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -366,3 +367,35 @@ def test_a_quota_that_differs_between_nodes_is_a_note_and_no_finding():
     (note,) = diagnosis.notes
     assert "accounts_max differs, and only the leader's applies: n1 has 1,000, n2 has 1,000, n3 has none." in note
     assert diagnosis.findings == []
+
+
+@pytest.mark.parametrize(
+    ("zones", "down", "fatal"),
+    [
+        ("", "", ""),
+        ("abc", "", ""),
+        ("aab", "", "a"),
+        ("aaa", "", "a"),
+        ("aabcc", "", ""),
+        ("aaabc", "", "a"),
+        ("aabcc", "n3", "ac"),
+        ("aabcc", "n1", "c"),
+        ("abc", "n1 n2", ""),
+    ],
+)
+def test_a_zone_whose_loss_would_stop_payments_is_a_note_and_no_finding(zones, down, fatal):
+    story = Story(nodes=len(zones) or 3, seconds=10)
+    story.zoned(**dict(zip(story.names, zones, strict=False)))
+    nodes = [replace(node, status=None) if node.name in down else node for node in story.nodes]
+
+    diagnosis = diagnose_cluster(nodes, story.now_s)
+
+    assert re.findall(r"loss of zone (\w) would stop payments", " ".join(diagnosis.notes)) == [*fatal]
+    assert down or diagnosis.findings == []
+
+
+def test_a_spare_does_not_count_towards_its_zone():
+    story = Story(nodes=4, seconds=10).zoned(n1="a", n2="b", n3="c", n4="a")
+    nodes = [replace(node, is_voter=False, is_spare=True) if node.name == "n4" else node for node in story.nodes]
+
+    assert diagnose_cluster(nodes, story.now_s).notes == []

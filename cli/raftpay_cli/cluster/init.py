@@ -25,6 +25,7 @@ from raftpay.admin.site import GATEWAY_PORT, SECRET_NAME, SiteOptions, SiteProce
 from raftpay.config import BackupConfig, ClusterConfig, load
 from raftpay.errors import ConfigError
 from raftpay.protocol import Role
+from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
 from raftpay_cli.command import CliCommand, Duration, pass_settings, warn
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say
@@ -40,6 +41,8 @@ class InitOptions:
     identity: Path | None
     nodes: tuple[str, ...]
     spares: tuple[str, ...]
+    zones: dict[str, str]
+    leader_zone: str
     folder: Path | None
     peer_port: int
     client_port: int
@@ -64,6 +67,7 @@ class InitOptions:
     "--node", "nodes", required=True, multiple=True, metavar="NAME=HOST", help="A node, and where it is reached."
 )
 @click.option("--spare", "spares", multiple=True, metavar="NAME=HOST", help="A further node that replaces a dead one.")
+@zone_options
 @click.option(
     "--folder", type=click.Path(path_type=Path, file_okay=False), help="A new folder.  [default: ./ID, or ./ID-standby]"
 )
@@ -109,6 +113,8 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
     \b
     raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3 --backup s3://pay-backup/pay \\
         --gateway n1 --gateway n2 --relay n3 --webhook https://shop.example/raftpay --token shop=payer
+    raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3 \\
+        --zone paris=n1 --zone lille=n2 --zone madrid=n3 --leader-zone paris
     raftpay init --standby-of pay/cluster.toml --node s1=far1 --node s2=far2 --node s3=far3
     """
     given = InitOptions(**options)
@@ -126,6 +132,8 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
         client_port=given.client_port,
         metrics_port=given.metrics_port,
         spares=list(hosts)[len(given.nodes) :],
+        zones=given.zones,
+        leader_zone=given.leader_zone,
         standby_of=None if first is None else read_primary_settings(first, given.identity),
         backup=given.backup,
         lease_s=given.lease_s,
@@ -151,6 +159,7 @@ def init(settings: CliSettings, /, **options: Any) -> int:  # Any: InitOptions h
     if given.compose and gateways:
         say(f"In containers, the gateways answer at {', '.join(gateway_urls(config, gateways, relays))}.")
     _say_what_to_hand_out(directory, given, gateways)
+    warn_of_zones(config)
     if is_hidden_from_unit(folder := backup_folder(config)):
         warn(f"the systemd unit hides {folder} from a node. With install.sh, use a folder below /mnt.")
     return ExitCode.OK

@@ -22,7 +22,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Finding
 from raftpay.health.observations import ObservedNode
-from raftpay.health.setup_notes import quota_notes
+from raftpay.health.setup_notes import quota_notes, zone_notes
 from raftpay_cli.cluster.local_advice import with_local_advice
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -102,7 +102,10 @@ def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:
 
 
 def _setup_notes(view: ClusterSurvey) -> list[str]:
-    return quota_notes([node.status for node in view.nodes if node.is_member and node.status is not None])
+    members = [] if view.members is None else view.members.members
+    voters = {member.name: member.zone for member in members if member.is_voter}
+    statuses = [node.status for node in view.nodes if node.is_member and node.status is not None]
+    return zone_notes(voters, [node.name for node in view.nodes if node.is_down]) + quota_notes(statuses)
 
 
 def _lag(status: NodeStatus, view: ClusterSurvey) -> int:
@@ -173,6 +176,9 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
         when = f"{format_duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
         yield Text(f"Last good `raftpay backup verify`: {when}", style="dim")
     yield from _restore_drill_notes(settings, view)
+    if view.members is not None and any(member.zone for member in view.members.members):
+        placed = ", ".join(f"{member.name} in {member.zone or 'none'}" for member in view.members.members)
+        yield Text(f"Zones: {placed}", style="dim")
     if view.members is None or settings.given_addresses:
         return
     in_file, members = set(settings.named_addresses()), set(view.member_addresses)

@@ -21,6 +21,7 @@ from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState, create_o
 from raftpay.local.control import ControlRequest, send
 from raftpay.local.files import SECRET_NAME
 from raftpay.local.supervisor import Supervisor, SupervisorExit
+from raftpay_cli.cluster.zone_options import warn_of_zones, zone_options
 from raftpay_cli.command import CliCommand, data_option, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, styled_word, table
@@ -41,6 +42,7 @@ EXIT_CODES: Final = {
     "--nodes", type=click.Choice(["1", "3", "5"]), help="Size of a new cluster. 1 is not fault tolerant.  [default: 3]"
 )
 @click.option("--spares", type=click.IntRange(0, 2), help="Further nodes that replace a dead voter.  [default: 0]")
+@zone_options
 @data_option
 @click.option(
     "--base-port",
@@ -64,6 +66,8 @@ def up(
     *,
     nodes: str | None,
     spares: int | None,
+    zones: dict[str, str],
+    leader_zone: str,
     data: Path | None,
     base_port: int | None,
     found: bool,
@@ -83,11 +87,20 @@ def up(
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
     outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
     Exits with 0 after a clean stop, with 130 after a kill, and with 3 if a node dies during the start.
+
+    \b
+    raftpay up --nodes 5 --zone main=n1,n2 --zone near=n3 --zone far=n4,n5 --leader-zone main
     """
     directory = settings.directory(data)
     _check_not_running(directory)
     cluster = LocalCluster(
-        directory, nodes=int(nodes) if nodes else None, spares=spares, base_port=base_port, is_new=found
+        directory,
+        nodes=int(nodes) if nodes else None,
+        spares=spares,
+        zones=zones,
+        leader_zone=leader_zone,
+        base_port=base_port,
+        is_new=found,
     )
     if detach:
         given = {"lineage": lineage, "http-port": http_port, "webhook": webhook}
@@ -185,6 +198,7 @@ def _show_ready(
 
     emit(value, is_json=settings.is_json, table=tables)
     sys.stdout.flush()
+    warn_of_zones(cluster.config)
 
 
 def _next_steps(directory: Path, *, ending: str) -> str:

@@ -21,7 +21,7 @@ from raftpay_cli.testing.local_timeline import load, logs
 def local() -> None:
     """Break a local cluster that `raftpay up` has started, and watch what it does.
 
-    NODE is a node's name, such as n1, or the word "leader".
+    NODE is a node's name, such as n1, the word "leader", or zone:ZONE for all nodes of a zone.
     """
 
 
@@ -80,6 +80,8 @@ def slow(
     settings: CliSettings, /, node: str, peers: tuple[str, ...], data: Path | None, **severities: float | None
 ) -> int:
     """Make NODE sick while it runs: a slow disk, too little CPU, or slow or lossy links.
+
+    If NODE is zone:ZONE, the links within that zone stay fast.
 
     The options may be combined, and replace any earlier sickness of NODE. The sickness survives a restart of NODE, and
     lasts until `raftpay local cure NODE` or the end of `raftpay up`. Clients' connections are not slowed. The command

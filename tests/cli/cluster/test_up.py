@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from raftpay.errors import ConfigError
 from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.conftest import QUICK
@@ -215,6 +216,42 @@ def test_an_order_for_several_nodes_leaves_none_out() -> None:
     assert wiped.stderr.startswith("Error: n2, n3 were not wiped")
     assert started.returncode == ExitCode.NODE_FAILED
     assert [line[:14] for line in started.stderr.splitlines()] == ["Error: n2 runs", "Done: n1 runs ", "Done: n3 runs "]
+
+
+@pytest.mark.long
+def test_a_zone_is_warned_of_slowed_cut_off_and_killed() -> None:
+    def nodes() -> list[dict[str, Any]]:
+        return list(json.loads(raftpay("local", "list", "--json").stdout))
+
+    with run_up("--zone=main=n1,n2", "--zone=far=n3", "--leader-zone=main") as up:
+        up.wait_ready()
+        up.wait_said("The loss of zone main would stop payments")
+        status = raftpay("status")
+        assert (status.returncode, "The loss of zone main" in status.stdout) == (ExitCode.OK, True)
+        assert "Zones: n1 in main, n2 in main, n3 in far" in status.stdout
+        assert "the zones are far, main" in raftpay("local", "kill", "zone:moon").stderr
+
+        raftpay("local", "slow", "zone:main", "--link=2")
+        raftpay("local", "cut", "zone:far", "--from=zone:main", "--one-way=out")
+        raftpay("local", "kill", "zone:main")
+
+        assert [(node["state"], node["sickness"]["peers"], node["cut_to"]) for node in nodes()] == [
+            ("killed", ["n3"], []),
+            ("killed", ["n3"], []),
+            ("running", [], ["n1", "n2"]),
+        ]
+
+
+@pytest.mark.parametrize("other", [{"zones": {"n1": "a", "n2": "b", "n3": "b"}}, {"leader_zone": "b"}])
+def test_a_cluster_keeps_its_zones(tmp_path: Path, other: dict[str, Any]) -> None:
+    for wanted in ({"zones": {"n1": "a", "n2": "b", "n3": "c"}, "leader_zone": "a"}, {}):
+        cluster = LocalCluster(tmp_path, **wanted)
+        cluster.open()
+        cluster.stop()
+        assert cluster.config.preferred_leaders == ("n1",)
+
+    with pytest.raises(ConfigError, match="has other zones"):
+        LocalCluster(tmp_path, **other).open()
 
 
 def test_a_node_that_dies_by_itself_is_reported_and_a_second_signal_kills_the_others() -> None:
