@@ -56,8 +56,8 @@ def set_wrong(
 ) -> Callable[[], None] | None:
     """Set one node's clock wrong and return a function that corrects it. Return None if too many clocks are wrong.
 
-    Two clocks may be wrong at once only if `members` has five nodes and no `spares`. With four or six, one node is there
-    to be added later, so the membership changes during the run.
+    Two clocks may be wrong at once only if `members` has five nodes and no `spares`. With four or six, one node is
+    there to be added later, so the membership changes during the run.
     """
     wrong = {member.name} | {
         other.name
