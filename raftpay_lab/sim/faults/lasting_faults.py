@@ -178,7 +178,10 @@ class LastingFaultInjector:
         present = self._cluster.present()
         member = self._rng.choice(present)
         if not any(one.lacks_history for one in present) and self._cluster.membership_changer.may_lose(member.name):
+            was_down = member.process is None
             member.wipe()
+            if was_down:
+                member.start()  # Only a process that ends is restarted by itself.
 
     def _damage_file(self) -> None:
         """Restart a node of the majority after damaging a file that its start needs, and that a healthy peer has."""
