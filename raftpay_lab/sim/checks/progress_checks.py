@@ -37,6 +37,8 @@ PROMPT_ROUND_TRIPS: Final = 6
 LEASE_LEFT_SHARE: Final = 1 / 3
 # This many requests of the client wait for history at the same time.
 _WAITING_REQUESTS: Final = 3
+# The numbers of the transfers that they try, to find some in a missing segment.
+_OLD_TRANSFERS: Final = range(1, 120, 5)
 _THINK_S: Final = 0.4
 _DEADLINE_S: Final = 10.0
 _FROM, _TO = "lasting-from", "lasting-to"
@@ -203,19 +205,23 @@ class ProgressChecker:
         await self._program.client.lookup_accounts([_TO], deadline_s=_DEADLINE_S)
 
     def _begin_old_payment(self, number: int) -> None:
-        """Keep capturing one of the workload's first transfers. That will be refused, but only history can tell."""
+        """Capture the workload's early transfers in turn. Each capture will be refused, but only history can tell."""
+
+        async def capture(target: int) -> None:
+            transfer = Transfer(
+                f"~old-{target}", _FROM, _TO, 1, flags=TransferFlag.POST_PENDING, target_id=f"t{target}"
+            )
+            while True:
+                with suppress(ClientError):
+                    await self._program.client.create_transfers([transfer], deadline_s=_DEADLINE_S)
+                    return
+                await asyncio.sleep(_THINK_S)
 
         async def send() -> None:
             await asyncio.sleep(number * _THINK_S)
-            while True:
-                with suppress(ClientError):
-                    transfer = Transfer(
-                        f"~old-{number}", _FROM, _TO, 1, flags=TransferFlag.POST_PENDING, target_id=f"t{number + 1}"
-                    )
-                    await self._program.client.create_transfers([transfer], deadline_s=_DEADLINE_S)
-                    self.unanswered_old_payments -= 1
-                    return
-                await asyncio.sleep(_THINK_S)
+            for target in _OLD_TRANSFERS[number::_WAITING_REQUESTS]:
+                await capture(target)
+            self.unanswered_old_payments -= 1
 
         self.unanswered_old_payments += 1
         self._program.begin(send)
