@@ -4,7 +4,7 @@ The two read one file differently: systemd drops a line that begins with `export
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -22,23 +22,33 @@ _ASSIGNMENT: Final = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
+# A line whose value Compose takes from its own environment: NAME, NAME=$OTHER, or a value with ${OTHER} in it.
+_REFERENCE: Final = re.compile(r"""[A-Za-z_]\w*(?:="?(?:\$[A-Za-z_]\w*"?|[^'\\\n]*\$\{.*))?[ \t]*$""", re.MULTILINE)
 _NEEDS_NO_QUOTES: Final = re.compile(r"[A-Za-z0-9_@%+=:,./-]*")
 
 
-def read_variables(path: Path) -> dict[str, str]:
-    """Return the variables in a file. Quotes and backslashes work as in a shell, but nothing is expanded.
+def rewritten(path: Path, *, is_for_compose: bool = False) -> str:
+    """Return the file as a text that systemd and Compose read alike. Quotes and backslashes work as in a shell.
 
-    Raises ConfigError, which never quotes the file, because it holds secrets.
+    Nothing is expanded. With `is_for_compose`, lines that refer to Compose's environment stay as they are. Raises
+    ConfigError, which never quotes the file, because it holds secrets.
     """
+    return "".join(f"{line}\n" for line in _lines(path, is_for_compose))
+
+
+def _lines(path: Path, is_for_compose: bool) -> Iterator[str]:
     try:
         text = path.read_text(encoding="utf-8-sig", errors="replace")
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-    variables = {}
     position = 0
     while position < len(text):
         if skipped := _BLANK_OR_COMMENT.match(text, position):
             position = skipped.end()
+            continue
+        if is_for_compose and (reference := _REFERENCE.match(text, position)):
+            yield reference[0]
+            position = reference.end()
             continue
         found = _ASSIGNMENT.match(text, position)
         if found is None or set(_value(found)) & {"\0", "\N{REPLACEMENT CHARACTER}"}:
@@ -47,9 +57,8 @@ def read_variables(path: Path) -> dict[str, str]:
                 f"{path}, line {line}: expected NAME=VALUE in UTF-8, such as AWS_ACCESS_KEY_ID=… and "
                 "AWS_SECRET_ACCESS_KEY=…, each on its own line. Rewrite a CSV file or an AWS profile in that form"
             )
-        variables[found["name"]] = _value(found)
+        yield f"{found['name']}={_quoted(_value(found))}"
         position = found.end()
-    return variables
 
 
 def _value(assignment: re.Match[str]) -> str:
@@ -58,11 +67,6 @@ def _value(assignment: re.Match[str]) -> str:
     if assignment["double"] is not None:
         return re.sub(r'\\(?:\n|(["\\`$]))', r"\1", assignment["double"])
     return re.sub(r"\\(?:\n|(.))", r"\1", assignment["bare"])
-
-
-def render_variables(variables: Mapping[str, str]) -> str:
-    """Return the text of a file that systemd and Compose both read as exactly these variables."""
-    return "".join(f"{name}={_quoted(value)}\n" for name, value in variables.items())
 
 
 def _quoted(value: str) -> str:

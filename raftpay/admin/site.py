@@ -17,7 +17,7 @@ import msgspec
 from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import GATEWAYS_CA, make_gateway_certificate, refresh_gateway
 from raftpay.admin.cluster_files import add_unit, bare_host, section, write_secret
-from raftpay.admin.env_file import read_variables, render_variables
+from raftpay.admin.env_file import rewritten
 from raftpay.admin.first_tokens import GRANTS_NAME, Grant, tls_folder
 from raftpay.client.ids import new_token
 from raftpay.config import ClusterConfig, name_complaint
@@ -49,6 +49,7 @@ class SiteOptions:
     relay_metrics_port: int = RELAY_METRICS_PORT
     # For a standby, the cluster that it follows. The gateways and relays then serve both.
     primary: ClusterConfig | None = None
+    is_for_compose: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +101,7 @@ def make_site(config: ClusterConfig, options: SiteOptions) -> tuple[list[SitePro
     for relay in relays:
         _add_relay(config, relay, addresses, options.webhook)
     if options.backup_env is not None:
-        variables = render_variables(read_variables(options.backup_env))
+        variables = rewritten(options.backup_env, is_for_compose=options.is_for_compose)
         for name in config.nodes:
             write_secret(config.path.parent / name / BACKUP_ENV_NAME, variables)
     return gateways, relays

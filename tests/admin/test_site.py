@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from raftpay.admin.env_file import read_variables
 from raftpay.config import load
 from raftpay.local.ports import free_ports
 from raftpay_cli.exits import ExitCode
@@ -219,8 +218,17 @@ def site_with_variables(tmp_path):
 def test_a_node_gets_the_variables_as_they_were_written(site_with_variables):
     copy = site_with_variables / "n1/backup.env"
 
-    assert read_variables(copy) == VARIABLES
-    assert copy.read_text().startswith("PLAIN=a/b+c=\n")
+    assert copy.read_text().startswith('PLAIN=a/b+c=\nSPACED="a b"\nDOLLAR="a\\$word#1"\n')
+
+
+def test_lines_that_refer_to_the_environment_of_compose_stay_as_they_are(tmp_path):
+    text = 'AWS_REGION\nAWS_ACCESS_KEY_ID=$PAY_KEY\nAWS_SECRET_ACCESS_KEY="${PAY_SECRET:?}"\n'
+    (tmp_path / "aws.env").write_text(text)
+
+    made = init(tmp_path / "pay", *NAMED, "--backup=s3://bucket/pay", f"--backup-env={tmp_path}/aws.env", "--compose")
+
+    assert made.exit_code == ExitCode.OK, made.output
+    assert (tmp_path / "pay/n1/backup.env").read_text() == text
 
 
 def test_compose_reads_the_variables_and_the_folder_as_they_were_written(outside_programs, site_with_variables):
@@ -336,7 +344,9 @@ def test_the_installer_renews_certificates_and_nothing_else(processes, tmp_path)
     init(tmp_path / "pay", *NAMED, "--gateway=n1", "--relay=n1", WEBHOOK)
     host, root = tmp_path / "pay/n1", tmp_path / "root"
     install(host, root)
-    for words in (["ca", "--replace"], ["node", "n1"], ["gateway", "n1"]):
+    assert raftpay("cert", "ca", "--replace", f"--config={tmp_path}/pay/cluster.toml").exit_code == ExitCode.OK
+    assert install(host, root, "--renew").returncode == 0
+    for words in (["node", "n1"], ["gateway", "n1"]):
         assert raftpay("cert", *words, f"--config={tmp_path}/pay/cluster.toml").exit_code == ExitCode.OK
     assert "install.sh' --renew" in install(host, root).stderr
     (root / "var/lib/raftpay/cluster.toml").write_text("edited")
@@ -351,6 +361,20 @@ def test_the_installer_renews_certificates_and_nothing_else(processes, tmp_path)
         assert contents(root / there) == contents(host / here)
     assert {path.stat().st_mode & 0o777 for path in root.rglob("*.key")} == {0o600}
     assert (root / "var/lib/raftpay/cluster.toml").read_text() == "edited"
+
+
+def test_the_installer_renews_no_certificate_whose_ca_is_not_installed_yet(processes, tmp_path):
+    init(tmp_path / "pay", *NAMED)
+    host, root = tmp_path / "pay/n1", tmp_path / "root"
+    install(host, root)
+    installed = contents(root / "var/lib/raftpay/tls")
+    for words in (["ca", "--replace"], ["node", "n1"]):
+        assert raftpay("cert", *words, f"--config={tmp_path}/pay/cluster.toml").exit_code == ExitCode.OK
+
+    refused = install(host, root, "--renew")
+
+    assert (refused.returncode, contents(root / "var/lib/raftpay/tls")) == (1, installed)
+    assert "the other nodes may not trust it" in refused.stderr
 
 
 @pytest.mark.parametrize(("folder", "said"), [("other/n1", "has none of the CAs"), ("pay/n2", "is not installed")])

@@ -225,6 +225,7 @@ def _site_options(given: InitOptions, nodes: dict[str, str], primary: ClusterCon
         gateway_port=given.gateway_port,
         relay_metrics_port=given.metrics_port and given.metrics_port + 1,
         primary=primary,
+        is_for_compose=given.compose,
     )
 
 

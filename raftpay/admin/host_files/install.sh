@@ -81,6 +81,19 @@ check_renewal() {
     done
     certificates_in "$1/nodes-ca.crt" | grep -qxF -e "$(certificates_in "$2/nodes-ca.crt")" ||
         fail "$here/$1/nodes-ca.crt has none of the CAs in $2. Use the folder of this cluster. Nothing was changed"
+    for file in "$1"/node-*.crt; do
+        [ -f "$file" ] || continue
+        command -v openssl > /dev/null || fail "this needs the program openssl to check $here/$file. Install it"
+        is_signed "$file" "$1/nodes-ca.crt" ||
+            fail "$here/$file is from a CA that was dropped. Run raftpay cert node for this node. Nothing was changed"
+        is_signed "$file" "$2/nodes-ca.crt" ||
+            fail "$here/$file is from a CA that is not installed, so the other nodes may not trust it. First copy
+nodes-ca.crt and clients-ca.crt into $2 on every node, and reload them. Nothing was changed"
+    done
+}
+
+is_signed() {
+    openssl verify -no_check_time -CAfile "$2" "$1" > /dev/null 2>&1
 }
 
 # Replaces each certificate and key in one step, and keeps its owner.
