@@ -70,7 +70,7 @@ def top_up(name, cents):
 @transaction.atomic
 def place_order(customer, cents):
     order = Order.objects.create(id=new_id(), customer=customer, cents=cents)
-    enqueue(Transfer.hold(f"{order.id}:hold", customer.wallet, "shop:sales", cents, timeout_s=HOLD_S))
+    enqueue(Transfer.hold(f"{order.id}:hold", customer.wallet, "shop:sales", cents, timeout_s=HOLD_S), customer.wallet)
     return order
 
 
