@@ -257,7 +257,7 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
 
             page.leader()
             page.wait_for_text("#totals", "Your token may not see")
-            assert page.texts("#tester:not([hidden]), .orders:not([hidden])") == []
+            assert page.texts("#tester:not([hidden]), .faults:not([hidden])") == []
             assert page.execute_script("return [document.cookie, localStorage.length]") == ["", 0]
             fetched = page.execute_script("return performance.getEntriesByType('resource').map(one => one.name)")
             assert {url.split("/")[3] for url in fetched} == {"ledger"}

@@ -310,7 +310,7 @@ def test_a_local_cluster_wipes_no_node_before_the_others_have_all_history(run_cl
                     await asyncio.to_thread(local.wipe, name)
 
             refill.give_back()
-            assert len(await asyncio.to_thread(local._other_copies, name, 2)) == 2, "it waits for the history"
+            assert len(await asyncio.to_thread(local._other_copies, [name], 2)) == 2, "it waits for the history"
 
     run_scenario(scenario)
 

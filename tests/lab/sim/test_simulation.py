@@ -148,7 +148,7 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
     digests = [json.loads(child.communicate()[0])["trace_digest"] for child in children]
 
     assert digests[0] == digests[1]
-    assert digests[0] == simulate(SimPlan(7, nodes=5, requests=300, spares=True)).trace_digest
+    assert digests[0] == simulate(SimPlan(7, nodes=5, requests=300, spares=True, has_lasting_faults=True)).trace_digest
 
 
 def test_a_run_with_a_standby_draws_no_key_from_the_system(monkeypatch) -> None:

@@ -119,7 +119,7 @@ MUTANTS: Final = (
         "compaction takes segments whose successor is not on the disk yet",
         (ReadAs(Journal, "synced_index", lambda _journal: inf, within=Journal.compact_to),),
         faults=("slow",),
-        first=41,
+        first=60,
     ),
     Mutant(
         "fetched-fsync",
