@@ -21,7 +21,10 @@ def _is_taken(result: Result) -> bool:
 
 
 def spends_id(result: Result, *, flags: int = 0, is_transaction: bool = False) -> bool:
-    """Return whether the ledger records the id with this result. It never does for a repeat after a data loss."""
+    """Return whether the ledger records the id with this result.
+
+    This does not cover a repeat after a data loss, whose id is never recorded (tables/ledger_tables.py).
+    """
     if not isinstance(result, _R) or result.is_ok or result is _R.ID_ALREADY_FAILED:
         return False
     if is_transaction:

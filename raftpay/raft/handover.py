@@ -400,7 +400,7 @@ class Handover:
     ) -> None:
         with contextlib.suppress(LeadershipLostError):  # Raised if this node stops during the handover.
             is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s, may_go)
-            logger.info("a preferred node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
+            logger.info("another node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:
         """Ask the next of `successors` to take over, at most once in `every_s`. Return whether one was asked."""

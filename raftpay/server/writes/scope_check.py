@@ -2,7 +2,8 @@
 
 A limited caller is restricted to the accounts of one prefix. account_scope.py has the rules that need no ledger state,
 and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
-transfer (ledger/rules/permissions.py). This module checks the same beforehand, only to give a clearer error message.
+transfer (ledger/rules/permissions.py). This module checks the same beforehand, to give a clearer error message.
+For holds from before that version, it is the only check.
 Compiled code screens a request first (`screened`), and these checks run only on what it could not pass.
 """
 
