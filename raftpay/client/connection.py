@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 from raftpay.client.live_ledger import KnownLedger, undecided_reason
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
-from raftpay.protocol.ledger_state import MAYBE_STALE
+from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState
 from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
@@ -504,6 +504,9 @@ class ConnectionPool:
             self._learn_lineage(connection)
 
     def _learn_lineage(self, connection: Connection) -> None:
+        # A node that knows of a successor takes no payment, although its epoch stays open until its last entry.
+        if connection.epoch.standing == LedgerState.CLOSED.value:
+            return
         before = self.known.lineage
         self.known.meet(connection.epoch)
         if before != self.known.lineage:

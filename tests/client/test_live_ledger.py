@@ -68,6 +68,20 @@ def test_a_new_client_does_not_choose_the_old_site_while_the_new_one_elects_a_le
     with_two(replace(PROMOTED, standing="leaderless", is_open=False), replace(FIRST, standing="unconfirmed"), test)
 
 
+def test_a_new_client_does_not_choose_an_old_site_that_has_yet_to_close_its_ledger():
+    """That site knows of its successor, but its last entry is not applied, so its epoch is still open."""
+
+    async def test(new, old, client):
+        new.usual = old.usual = answer_with(MemberList(1, None, []))
+
+        await client.members(address=old.address)
+        await client.members()
+
+        assert client.known.lineage == PROMOTED.lineage
+
+    with_two(PROMOTED, replace(FIRST, standing="closed"), test)
+
+
 def test_a_cluster_that_cannot_see_its_target_answers_while_no_other_has_taken_over():
     async def test(standby, first, client):
         first.usual = answer_with([None])
