@@ -294,6 +294,20 @@ def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_bei
     assert min(len(one.split()) for one in history(lab)) == 3
 
 
+def test_a_member_that_is_about_to_be_removed_is_not_used_as_a_spare(clock):
+    lab = cluster(clock, spares=0)
+    with taken_out([Returns(MemberChanges._has_history, False)]):
+        leader(lab).changes.add("n4", new_member("n4:1", "n4:2", replaces="n3"), nothing)
+        lab.join("n4")
+        wait(lab, AFTER_S)
+        assert voters(lab, "n1") == ["n1", "n2", "n4"]
+        lab.kill("n2")
+        wait(lab, 2 * AFTER_S)
+    wait(lab, 1)
+
+    assert members(lab, "n1") == ["n1", "n2", "n4"]
+
+
 def test_a_removal_does_not_leave_two_voters_beside_an_idle_spare(clock):
     lab = cluster(clock)
     lab.kill("n3")

@@ -104,7 +104,10 @@ class SparePolicy:
         return None if isinstance(decided, str) else decided
 
     def _spares(self) -> list[str]:
-        return [name for name, member in self._membership.members.items() if member.is_spare and not member.replaces]
+        """Return the usable spares. Neither member of a replacement that an operator has requested is one."""
+        members = self._membership.members
+        leaving = {member.replaces for member in members.values()}
+        return [name for name, one in members.items() if one.is_spare and not one.replaces and name not in leaving]
 
     def _decide(self, members: Members) -> Members | str:
         spares = self._spares()
