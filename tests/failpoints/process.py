@@ -23,10 +23,10 @@ KIB = 1 << 10
 
 class SmallNode(Node):
     @classmethod
-    async def start(cls, config: ClusterConfig, name: str) -> Node:
+    async def start(cls, config: ClusterConfig, name: str, **options) -> Node:
         journal = replace(config.journal, segment_bytes=8 * KIB, reserve_bytes=0)
         snapshot = replace(config.snapshot, log_bytes_max=16 * KIB, tail_bytes=0)
-        return await super().start(replace(config, journal=journal, snapshot=snapshot), name, sizes=SIZES)
+        return await super().start(replace(config, journal=journal, snapshot=snapshot), name, sizes=SIZES, **options)
 
 
 def main() -> int:
