@@ -9,20 +9,19 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from datetime import datetime
 from functools import partial, update_wrapper
+from inspect import signature
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
 
-from raftpay.client.arguments import Event, check_deadline
+from raftpay.client.arguments import check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.core import arguments_from_env
 from raftpay.client.creation import EventCreation
-from raftpay.client.outcomes import Outcome, Outcomes, ResultKind
 from raftpay.client.reads import items_of
 from raftpay.client.reports import BalanceAggregator, first_page_query, later_pages
 from raftpay.client.runner import ClientCall, LoopRunner
-from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import (
     Account,
@@ -33,8 +32,6 @@ from raftpay.ledger import (
     BalanceSheet,
     BalancesQuery,
     Change,
-    CreateAccountResult,
-    CreateTransferResult,
     GroupTotals,
     HoldsQuery,
     Transaction,
@@ -62,40 +59,40 @@ def _blocking(
     return call
 
 
-def _transacting(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+def _writing(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], kind: type | None = None
 ) -> Callable[Concatenate["Client", P], T]:
-    """Wrap an AsyncClient method that makes one transaction, whose id is its first argument, as a blocking method."""
+    """Wrap a method of AsyncClient that creates events of this kind, or of its first argument's, as a blocking method.
+
+    The first argument is the events, one event, or the id of one. The wrapper tracks the ids that may have taken
+    effect. The AsyncClient cannot, if the write never reaches its thread or if the caller is interrupted.
+    """
+    first = list(signature(method).parameters)[1]
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
-        return client._create(
-            client._client.transaction_creation,
-            [Transaction(cast(str, args[0] if args else options.get("transaction_id")))],
-            lambda inner: method(inner, *args, **options),
-            cast(float | None, options.get("deadline_s")),
-            sent_before=bool(options.get("sent_before")),
-        )
+        given: Any = args[0] if args else options.get(first)
+        one = Transaction(given) if isinstance(given, str) else given  # Only an event's id is looked at.
+        events = given if isinstance(given, list | tuple) else [one]
+        creation = _creation_of(client._client, kind or type(given))
+        deadline_s = cast(float | None, options.get("deadline_s"))
+        try:
+            return client._run(lambda inner: method(inner, *args, **options), deadline_s)
+        except (NotCommitted, Rejected) as error:
+            creation.check_not_in_doubt(error, events, sent_before=bool(options.get("sent_before")))
+            raise
+        except BaseException:
+            # The caller was interrupted (by Ctrl-C or gevent.Timeout, say), but the write may still take effect.
+            creation.mark_in_doubt(events)
+            raise
 
     update_wrapper(call, method)
     return call
 
 
-def _transferring(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate["Client", P], T]:
-    """Wrap an AsyncClient method that makes one transfer, whose id is its first argument, as a blocking method."""
-
-    def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
-        return client._create(
-            client._client.transfer_creation,
-            [Transfer(cast(str, args[0] if args else options.get("id")), "", "", None)],
-            lambda inner: method(inner, *args, **options),
-            cast(float | None, options.get("deadline_s")),
-            sent_before=bool(options.get("sent_before")),
-        )
-
-    update_wrapper(call, method)
-    return call
+def _creation_of(client: AsyncClient, kind: type) -> EventCreation[Any, Any]:
+    if issubclass(kind, Account):
+        return client.account_creation
+    return client.transaction_creation if issubclass(kind, Transaction) else client.transfer_creation
 
 
 class Client:
@@ -154,132 +151,21 @@ class Client:
         if (runner := _close_own(self._runners)) is not None:
             runner.join()
 
-    def create_accounts(
-        self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
-    ) -> Outcomes[CreateAccountResult]:
-        """Open accounts, and return one Outcome for each, in order. Sending the same accounts again gives `exists`."""
-        return self._create(
-            self._client.account_creation,
-            accounts,
-            lambda client: client.create_accounts(accounts, deadline_s=deadline_s, sent_before=sent_before),
-            deadline_s,
-            sent_before=sent_before,
-        )
-
-    def create_transfers(
-        self,
-        transfers: Sequence[Transfer],
-        *,
-        deadline_s: float | None = None,
-        sent_before: bool = False,
-        wait_for_backup: bool = False,
-    ) -> Outcomes[CreateTransferResult]:
-        """Make transfers, and return one Outcome for each, in order. Sending the same ones again gives `exists`."""
-        return self._create(
-            self._client.transfer_creation,
-            transfers,
-            lambda client: client.create_transfers(
-                transfers, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-            ),
-            deadline_s,
-            sent_before=sent_before,
-        )
-
-    def create_account(
-        self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
-    ) -> Outcome[CreateAccountResult]:
-        """Open one account."""
-        return self.create_accounts([account], deadline_s=deadline_s, sent_before=sent_before)[0]
-
-    def create_transfer(
-        self,
-        transfer: Transfer,
-        *,
-        deadline_s: float | None = None,
-        sent_before: bool = False,
-        wait_for_backup: bool = False,
-    ) -> Outcome[CreateTransferResult]:
-        """Make one transfer. Concurrent calls from many threads share requests."""
-        return self.create_transfers(
-            [transfer], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-        )[0]
-
-    hold = _transferring(AsyncClient.hold)
-    capture = _transferring(AsyncClient.capture)
-    void = _transferring(AsyncClient.void)
-    refund = _transferring(AsyncClient.refund)
-
-    def create(
-        self,
-        request: Account | Transfer | Transaction,
-        *,
-        deadline_s: float | None = None,
-        sent_before: bool = False,
-        wait_for_backup: bool = False,
-    ) -> Outcome[CreateAccountResult | CreateTransferResult]:
-        """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
-        if isinstance(request, Account):
-            return self._create(
-                self._client.account_creation,
-                [request],
-                lambda client: client.create(
-                    request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-                ),
-                deadline_s,
-                sent_before=sent_before,
-            )
-        if isinstance(request, Transaction):
-            return self.create_transaction(
-                request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-            )
-        return self.create_transfer(
-            request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-        )
-
-    def create_transactions(
-        self,
-        transactions: Sequence[Transaction],
-        *,
-        deadline_s: float | None = None,
-        sent_before: bool = False,
-        wait_for_backup: bool = False,
-    ) -> TransactionOutcomes:
-        """Make transactions, in order. In each transaction, either all legs take effect or none does."""
-        return self._create(
-            self._client.transaction_creation,
-            transactions,
-            lambda client: client.create_transactions(
-                transactions, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-            ),
-            deadline_s,
-            sent_before=sent_before,
-        )
-
-    def create_transaction(
-        self,
-        transaction: Transaction,
-        *,
-        deadline_s: float | None = None,
-        sent_before: bool = False,
-        wait_for_backup: bool = False,
-    ) -> TransactionOutcome:
-        """Make one transaction. Concurrent calls share requests."""
-        return self.create_transactions(
-            [transaction], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
-        )[0]
-
-    def reverse_transaction(
-        self,
-        transaction_id: str,
-        target_id: str,
-        metadata: dict[str, str] | None = None,
-        *,
-        deadline_s: float | None = None,
-        sent_before: bool = False,
-    ) -> TransactionOutcome:
-        """Undo all legs of the transaction `target_id` atomically, with a new transaction named `transaction_id`."""
-        reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
-        return self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
+    create = _writing(AsyncClient.create)
+    create_accounts = _writing(AsyncClient.create_accounts, Account)
+    create_account = _writing(AsyncClient.create_account, Account)
+    create_transfers = _writing(AsyncClient.create_transfers, Transfer)
+    create_transfer = _writing(AsyncClient.create_transfer, Transfer)
+    hold = _writing(AsyncClient.hold, Transfer)
+    capture = _writing(AsyncClient.capture, Transfer)
+    void = _writing(AsyncClient.void, Transfer)
+    refund = _writing(AsyncClient.refund, Transfer)
+    create_transactions = _writing(AsyncClient.create_transactions, Transaction)
+    create_transaction = _writing(AsyncClient.create_transaction, Transaction)
+    reverse_transaction = _writing(AsyncClient.reverse_transaction, Transaction)
+    post_transaction = _writing(AsyncClient.post_transaction, Transaction)
+    void_transaction = _writing(AsyncClient.void_transaction, Transaction)
+    close_account = _writing(AsyncClient.close_account, Transaction)
 
     def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
@@ -314,10 +200,6 @@ class Client:
         """Yield the ledger's events in order, and then wait for more. If a node fails, another one is used."""
         fetch = partial(self.changes_page, limit=limit, internal=internal, rewinds=rewinds, **how)
         return changes_of(fetch, after, follow=follow)
-
-    post_transaction = _transacting(AsyncClient.post_transaction)
-    void_transaction = _transacting(AsyncClient.void_transaction)
-    close_account = _transacting(AsyncClient.close_account)
 
     def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
         """Return the summed balances of the accounts with a given id prefix, all as of the same instant."""
@@ -387,29 +269,6 @@ class Client:
     list_access = _blocking(AsyncClient.list_access)
     add_access = _blocking(AsyncClient.add_access)
     remove_access = _blocking(AsyncClient.remove_access)
-
-    def _create(
-        self,
-        creation: EventCreation[Event, ResultKind],
-        events: Sequence[Event],
-        call: ClientCall[T],
-        deadline_s: float | None,
-        *,
-        sent_before: bool,
-    ) -> T:
-        """Run a write on the client's thread, and track the ids of `events` that may have taken effect.
-
-        The AsyncClient cannot track them if the write never reaches the thread, or if the caller is interrupted.
-        """
-        try:
-            return self._run(call, deadline_s)
-        except (NotCommitted, Rejected) as error:
-            creation.check_not_in_doubt(error, events, sent_before=sent_before)
-            raise
-        except BaseException:
-            # The caller was interrupted (by Ctrl-C or gevent.Timeout, say), but the write may still take effect.
-            creation.mark_in_doubt(events)
-            raise
 
     def _run(self, call: ClientCall[T], deadline_s: float | None, wait_s: float = 0.0) -> T:
         process = os.getpid()
