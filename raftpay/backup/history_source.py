@@ -60,8 +60,7 @@ class MissingHistory:
         self._opened: dict[str, BackupObjects] = {}
 
     def keys(self) -> BackupKeys:
-        key = read_history_key(self._disk)
-        return BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(self._identity)
+        return _keys(self._disk, self._identity)
 
     def read(self, file: StateFile) -> bytes:
         """Return the file from the first backup that has it. Raises ConfigError and StorageError."""
@@ -90,6 +89,11 @@ class MissingHistory:
         if url not in self._opened:
             self._opened[url] = BackupObjects(open_store(url), self.keys())
         return self._opened[url]
+
+
+def _keys(disk: Disk, identity: Path | None) -> BackupKeys:
+    key = read_history_key(disk)
+    return BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(identity)
 
 
 def _object_name(file: StateFile) -> str:
@@ -131,7 +135,7 @@ class BackupSource:
             self._finish()
 
     async def stop(self) -> None:
-        for worker in self._workers:
+        for worker in list(self._workers):
             await worker.stop()
 
     async def fetch(self, file: StateFile) -> bytes:
@@ -145,6 +149,7 @@ class BackupSource:
                 content = await worker.run(partial(self._download, file))
         except TimeoutError:
             self._patience_s = max(self._patience_s, 2 * patience_s)
+            self._workers.remove(worker)
             await worker.stop()
             raise StorageError(f"{file.name} has not arrived within {patience_s:g} s") from None
         except StorageError:
@@ -173,7 +178,6 @@ class BackupSource:
     def _open(self) -> BackupObjects:
         disk = self._replica.disk
         self._url = read_history_source(disk) or self._configured_url
-        key = read_history_key(disk)
         try:
             store = self._environment.open_store(self._url)
         except ConfigError as error:
@@ -181,7 +185,7 @@ class BackupSource:
                 f"{error}. If the backup has moved, write its URL into the file {HISTORY_SOURCE_NAME} in this node's "
                 "data directory"
             ) from error
-        return BackupObjects(store, BackupKeys.parse(key, HISTORY_KEY_NAME) if key else BackupKeys.load(self._identity))
+        return BackupObjects(store, _keys(disk, self._identity))
 
     def _finish(self) -> None:
         if not self._configured_url and self in self._replica.fetcher.sources:
