@@ -1,5 +1,13 @@
 """Decides for the engine when to take a snapshot, how far to compact the log, and which snapshot to offer followers.
 
+A snapshot is taken when the log has grown enough, when it would move many accounts into table files, and on
+`Snapshotter.request`. That is called when:
+
+- the node stops, unless there is little log to replay;
+- a snapshot or a part of the log is corrupt, or a repaired or fetched file has other bytes than the snapshot names;
+- no snapshot has summaries of the history yet;
+- a synchronous backup has ended, or another cluster has written into the backup.
+
 See section 7 of the Raft paper, and snapshot_fetcher.py for the follower's side. PySyncObj's dumps are not used: it
 writes them from a fork and without fsync, installs older ones, and acknowledges ones that it could not load.
 """
