@@ -1,7 +1,7 @@
 """`python -m tests.lab.sim.mutations [NAME ...]`: the simulator against the engine with one safeguard taken out.
 
-Prints the tables of docs/internals/testing.md: how many seeds it takes until a promise is broken, and which; then the
-safeguards whose lack no fault shows.
+Prints how many seeds it takes until a promise is broken, and which; then the safeguards whose lack no fault shows. It
+exits with 1 if a mutant survives, or if a seed of the control fails.
 """
 
 import argparse
@@ -28,30 +28,39 @@ def main() -> int:
     if arguments.list:
         for mutant in wanted:
             print(f"{mutant.name:30} {mutant.defects:10} {mutant.taken_out}")
-    else:
-        _run(wanted, arguments)
+        return 0
+    print("| name | defect | what is taken out | nodes | seeds | what failed | CPU s |")
+    print("| --- | --- | --- | --- | --- | --- | --- |", flush=True)
+    has_control_failed = _run_control(wanted, arguments)
+    caught = sum(_is_caught(mutant, arguments) for mutant in wanted)
     if not arguments.names:
         print("\n| defect | safeguard out of reach | why | held by |\n| --- | --- | --- | --- |")
         for beyond in UNDETECTABLE:
             held_by = "<br>".join(f"`{name}`" for name in beyond.held_by)
             print(f"| {beyond.defects} | {beyond.safeguard} | {beyond.reason} | {held_by} |")
-    return 0
+    print(f"\n{caught} of {len(wanted)} mutants caught")
+    return int(has_control_failed or caught < len(wanted))
 
 
 def _names(mutant: Mutant) -> set[str]:
     return {mutant.name, *mutant.defects.split(", ")}
 
 
-def _run(wanted: list[Mutant], arguments: argparse.Namespace) -> None:
-    print("| name | defect | what is taken out | nodes | seeds | what failed | CPU s |")
-    print("| --- | --- | --- | --- | --- | --- | --- |", flush=True)
-    first, seeds = arguments.first_seed, arguments.seeds
+def _run_control(wanted: list[Mutant], arguments: argparse.Namespace) -> bool:
+    """Return whether a seed fails with all safeguards in place."""
+    failed = 0
     for nodes in sorted({arguments.nodes or mutant.nodes for mutant in wanted} if arguments.control else ()):
-        found = control(nodes, first, arguments.control)
+        found = control(nodes, arguments.first_seed, arguments.control)
         print(_row(None, found), flush=True)
-    for mutant in wanted:
-        found = search(mutant, nodes=arguments.nodes or mutant.nodes, first=first or mutant.first, seeds=seeds)
-        print(_row(mutant, found), flush=True)
+        failed += found.whole_fails
+    return failed > 0
+
+
+def _is_caught(mutant: Mutant, arguments: argparse.Namespace) -> bool:
+    first = arguments.first_seed or mutant.first
+    found = search(mutant, nodes=arguments.nodes or mutant.nodes, first=first, seeds=arguments.seeds)
+    print(_row(mutant, found), flush=True)
+    return bool(found.violation)
 
 
 def _row(mutant: Mutant | None, found: Found) -> str:
