@@ -8,7 +8,7 @@ The other checks have their planted faults beside their tests:
 | `backup verify` | backup/test_repository.py |
 | `statement` | app/test_statement.py, cli/payments/test_account_and_transfer.py |
 | `demo` | raftpay_lab/demo/ |
-| drills: lost, altered and doubled payments; `gray`; a damaged backup | raftpay_lab/drills/ |
+| drills: lost, altered and doubled payments; linearizability; `gray`; a damaged backup | raftpay_lab/drills/ |
 | `bench`: wrong results | cli/testing/test_bench.py |
 | `status`, `doctor`, probes, alerts | health/, server/test_monitoring.py, test_prometheus.py |
 | the simulator's invariants | raftpay_lab/sim/mutations/ |

@@ -1,7 +1,8 @@
 """Implements `raftpay drill faults`, which injects fault after fault into a local cluster of real processes under load.
 
 Each fault lasts for a while and is then repaired, after which payments must continue. At the end every node must have
-every acknowledged payment. A seed determines the faults and their victims, but timing still varies from run to run.
+every acknowledged payment, and the calls that callers.py made meanwhile must be linearizable. A seed determines the
+faults and their victims, but timing still varies from run to run.
 """
 
 import contextlib
@@ -22,6 +23,8 @@ from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState
 from raftpay.local.ports import free_pairs
 from raftpay_lab.charts.timeline import TimeSpan, gap_around
 from raftpay_lab.drills import clocks, namespaces
+from raftpay_lab.drills.call_history import verify_history
+from raftpay_lab.drills.caller_processes import CallerProcesses
 from raftpay_lab.drills.cluster_loss import nodes_of
 from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.namespaces import NetworkPartitions
@@ -261,7 +264,8 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
     with _disks(folder, list(hosts) if {*DISK_KINDS} & {*options.kinds} else []), cluster:
         cluster.wait_ready()
         drill_log.cluster_id = cluster.config.cluster_id
-        with Payers(cluster.addresses) as payers:
+        with CallerProcesses(cluster) as callers, Payers(cluster.addresses) as payers:
+            callers.start("callers", {})
             drill_log.acks = payers.acks
             strikes = LocalFaultInjector(cluster, payers, rng, hosts=hosts, clocks=folder / "clocks")
             left = list[str]()
@@ -279,11 +283,14 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
                 )
                 say(f"{kind:<9}{victim:<15} longest time without a payment {drill_log.strikes[-1].silence_s:5.2f} s")
             payers.finish()
+            callers.finish()
             for name in cluster.names:
                 cluster.wait_answer(name)
             say(f"{payers.sent:,} payments answered; looking for each of them on every node")
             verdict = verify_ledger(nodes_of(cluster), payers)
-            drill_log.findings += verdict.findings
+            history = verify_history(callers.calls(), cluster.addresses[0])
+            drill_log.findings += [*verdict.findings, history.finding]
+            drill_log.checked_calls = history.counts
             if "all-full" in options.kinds:
                 said = "also without the leader, and after a restart"
                 drill_log.findings.append(finding("full disks left the ledger readable", strikes.unread, said))

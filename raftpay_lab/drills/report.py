@@ -152,6 +152,8 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     # Only `raftpay local load` fills `events` (its timeline) and `unchecked` (nodes down or behind at the end).
     events: list[ClusterEvent] = []
     unchecked: list[str] = []
+    # Only `raftpay drill faults` fills this, with the number of calls of each kind that it checked for linearizability.
+    checked_calls: dict[str, int] = {}
 
     @property
     def is_checked(self) -> bool:
@@ -190,6 +192,7 @@ class DrillLog:
     # Unlike the other moments, the times of these events come from the wall clock.
     events: list[ClusterEvent] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
+    checked_calls: dict[str, int] = field(default_factory=dict)
 
 
 # Maps each step of a recovery to the label of its row below the chart.
@@ -256,6 +259,7 @@ def conclude(drill_log: DrillLog) -> DrillReport:
         ledger=drill_log.ledger,
         events=events,
         unchecked=drill_log.unchecked,
+        checked_calls=drill_log.checked_calls,
     )
 
 

@@ -165,9 +165,9 @@ def faults(
 ) -> int:
     """Inject faults into a test cluster under load.
 
-    Faults follow one another. At the end every acknowledged payment must be in the ledger of every node, once.
-    Each kind strikes at least once. The kinds cut, full and all-full need root. Your own clusters, network and disks
-    are not touched.
+    Faults follow one another. At the end every acknowledged payment must be in the ledger of every node, once,
+    and the payments and reads of callers in Python and over HTTP must be linearizable. Each kind strikes at least
+    once. The kinds cut, full and all-full need root. Your own clusters, network and disks are not touched.
     """
     kinds = _isolated(kinds)
     seed = random.randrange(10**6) if seed is None else seed

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from raftpay.admin.drill_history import JSON_NAME
 from raftpay_cli.exits import ExitCode
+from raftpay_lab.drills.call_history import CALL_KINDS
 from raftpay_lab.drills.faults import ISOLATED_KINDS, KINDS
 from raftpay_lab.drills.runner import PAGE_NAME
 
@@ -26,6 +27,7 @@ def test_nothing_acknowledged_is_lost_or_doubled(full_drill, tmp_path: Path) -> 
     report = json.loads(ended.stdout)
     assert (report["is_good"], report["lost"]["count"]) == (True, 0)
     assert {*KINDS} - {strike["kind"] for strike in report["strikes"]} <= {*ISOLATED_KINDS}
+    assert [kind for kind in CALL_KINDS if not report["checked_calls"][kind]] == []
     (folder,) = tmp_path.iterdir()
     assert sorted(path.name for path in folder.iterdir()) == [PAGE_NAME, JSON_NAME]
     assert "PASSED" in (folder / PAGE_NAME).read_text()

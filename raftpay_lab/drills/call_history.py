@@ -1,0 +1,160 @@
+"""Checks the calls that callers.py made to real processes for linearizability, with the simulator's checker.
+
+That checker needs two things that it sees inside simulated nodes, and which are derived here from the outside:
+
+- The log. Its commands are the payments that the ledger has in the end, at the times of their records, and the attempts
+  that were answered without making a payment, at the times in their answers.
+- The time of the state that a read saw. The wallet's totals grow with each payment, so they name the last payment that
+  the read saw. The read is placed as early as that payment and the answers before the read allow.
+
+A wrong derivation cannot make a history pass, because the checker replays the log and compares every answer.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftpay.ledger import AccountRecord, CreateTransferResult, TransferRecord
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import COMMAND_VERSION, Command, CreateAccounts, CreateTransfers
+from raftpay.protocol import LookupRequest, Operations
+from raftpay.raft.log import REGULAR
+from raftpay.wire.rpc import encode_response
+from raftpay_lab.drills.callers import BANK, WALLET, PaymentCall, ReadCall, Told, wallet_transfer
+from raftpay_lab.drills.verification import DrillFinding, NodeReader
+from raftpay_lab.sim.checks.invariants import CommittedEntry
+from raftpay_lab.sim.checks.linearizability import Attempt, RecordedQuery, RequestHistory
+from raftpay_lab.sim.trace import SimTrace, ViolationError
+
+LINEARIZABLE: Final = "the history of calls is linearizable"
+# Each call counts as one of these kinds. The keys are in report.json.
+CALL_KINDS: Final = {
+    "python_payments": "payments from Python",
+    "http_payments": "over HTTP",
+    "resent_payments": "answered after an unknown outcome",
+    "unknown_payments": "left unknown",
+    "failed_payments": "failed",
+    "python_reads": "reads from Python",
+    "http_reads": "over HTTP",
+    "follower_reads": "from a follower",
+}
+# The replay opens the wallet at this time, before any real payment.
+_OPENED_AT: Final = 2
+_EMPTY_WALLET: Final = AccountRecord(WALLET.id, WALLET.currency, 0, "", WALLET.flags, 0, "open", _OPENED_AT, 0, 0, 0, 0)
+_WALLET_LOOKUP: Final = LookupRequest([WALLET.id])
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryVerdict:
+    finding: DrillFinding
+    # The number of calls of each of CALL_KINDS.
+    counts: dict[str, int]
+
+
+def verify_history(calls: Sequence[PaymentCall | ReadCall], address: str) -> HistoryVerdict:
+    """Check these calls against the ledger of the node at `address`. Raises NotCommitted if it does not answer."""
+    ids = [call.id for call in calls if isinstance(call, PaymentCall)]
+    records = NodeReader(address, read="linearizable").transfers(ids)
+    return check_history(calls, [record for record in records if record is not None])
+
+
+def check_history(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> HistoryVerdict:
+    """Check these calls against `records`, which are those of their payments that the ledger has afterwards."""
+    found = Counter(map(_kind_of, calls))
+    counts = {kind: found[kind] for kind in CALL_KINDS}
+    try:
+        _record(calls, records).audit(_log_of(calls, records), {})
+    except ViolationError as error:
+        return HistoryVerdict(DrillFinding(LINEARIZABLE, False, str(error)), counts)
+    listed = ", ".join(f"{counts[kind]:,} {words}" for kind, words in CALL_KINDS.items())
+    return HistoryVerdict(DrillFinding(LINEARIZABLE, True, listed), counts)
+
+
+def _kind_of(call: PaymentCall | ReadCall) -> str:
+    if isinstance(call, ReadCall):
+        return f"{call.route}_reads"
+    if call.answer.told is not Told.ANSWERED:
+        return f"{call.answer.told.value}_payments"
+    return "resent_payments" if call.is_resent else f"{call.route}_payments"
+
+
+def _record(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> RequestHistory:
+    """Tell the checker of each call's beginning and end, in the order of real time. Raises ViolationError."""
+    history = RequestHistory(SimTrace(lambda: 0.0), WindowSizes())
+    states = _states_of(records)
+    attempts: dict[int, Attempt] = {}
+    queries: dict[int, RecordedQuery] = {}
+    moments = [(call.began_ns, False, number) for number, call in enumerate(calls)]
+    moments += [(call.ended_ns, True, number) for number, call in enumerate(calls)]
+    for _, is_end, number in sorted(moments):
+        call = calls[number]
+        try:
+            if isinstance(call, PaymentCall) and is_end:
+                _end_payment(history, attempts.pop(number), call)
+            elif isinstance(call, PaymentCall):
+                attempts[number] = history.attempt(call.id)
+            elif is_end:
+                _end_read(history, queries.pop(number), call, states)
+            else:
+                queries[number] = history.query(Operations.lookup_accounts, _WALLET_LOOKUP)
+        except ViolationError as error:
+            raise ViolationError(error.name, f"{call} is older than an answer that was given before it") from error
+    return history
+
+
+def _end_payment(history: RequestHistory, attempt: Attempt, call: PaymentCall) -> None:
+    answer = call.answer
+    if answer.result is None:
+        history.refused(attempt, is_unknown=answer.told is Told.UNKNOWN)
+        return
+    if answer.result is CreateTransferResult.EXISTS:
+        # An earlier attempt made the payment, and its answer was lost.
+        history.refused(history.attempt(call.id), is_unknown=True)
+    history.answered(attempt, (answer.time, bytes([answer.result])))
+
+
+def _states_of(records: Sequence[TransferRecord]) -> dict[int, tuple[int, float]]:
+    """Return for each sum of the wallet's debits and credits the times at which it began and ended to be true."""
+    in_order = sorted(records, key=lambda record: record.timestamp)
+    sums = accumulate((record.amount for record in in_order), initial=0)
+    begins = [_OPENED_AT, *(record.timestamp for record in in_order)]
+    return dict(zip(sums, zip(begins, [*begins[1:], math.inf], strict=True), strict=True))
+
+
+def _end_read(
+    history: RequestHistory, query: RecordedQuery, call: ReadCall, states: Mapping[int, tuple[int, float]]
+) -> None:
+    # Totals that were never true fit no time. The replay then reports what the read should have seen.
+    begins, ends = states.get(call.debits + call.credits, (_OPENED_AT, math.inf))
+    time = max(begins, query.floor) if query.floor < ends else begins
+    wallet = replace(_EMPTY_WALLET, debits_posted=call.debits, credits_posted=call.credits)
+    history.seen(query, encode_response(0, [wallet]), time=time, index=0)
+
+
+def _log_of(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> dict[int, CommittedEntry]:
+    """Return a log with one command for each attempt whose time is known. Raises ViolationError."""
+    payments = {call.id: call for call in calls if isinstance(call, PaymentCall)}
+    attempts = [(record.timestamp, record.id) for record in records]
+    attempts += [
+        (call.answer.time, call.id)
+        for call in payments.values()
+        if call.answer.result not in (None, CreateTransferResult.CREATED)
+    ]
+    attempts.sort()
+    for (time, first), (next_time, second) in pairwise(attempts):
+        if time == next_time:
+            raise ViolationError("linearizability", f"{first} and {second} both have the time {time}")
+    commands = [Command(_OPENED_AT - 1, [CreateAccounts([BANK, WALLET])])]
+    for time, transfer_id in attempts:
+        commands.append(Command(time, [CreateTransfers([wallet_transfer(transfer_id, payments[transfer_id].amount)])]))
+    head = REGULAR + bytes([COMMAND_VERSION])
+    return {
+        index: CommittedEntry(term=1, payload=head + msgspec.msgpack.encode(command), commit_term=1)
+        for index, command in enumerate(commands, start=1)
+    }
