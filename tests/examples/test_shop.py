@@ -22,8 +22,8 @@ def lines_of_code(path):
     return sum(bool(line) and not line.startswith("#") and at not in docstrings for at, line in lines)
 
 
-def test_the_glue_has_at_most_sixty_lines():
-    assert 0 < sum(map(lines_of_code, GLUE)) <= 60
+def test_the_glue_has_at_most_fifty_six_lines():
+    assert 0 < sum(map(lines_of_code, GLUE)) <= 56
 
 
 def test_the_shop_passes_its_own_tests_without_a_cluster(outside_programs, tmp_path):
@@ -32,7 +32,7 @@ def test_the_shop_passes_its_own_tests_without_a_cluster(outside_programs, tmp_p
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
 
     assert done.returncode == 0, done.stderr
-    assert "Ran 5 tests" in done.stderr
+    assert "Ran 6 tests" in done.stderr
 
 
 def test_the_shop_agrees_with_the_ledger_after_worker_crashes_and_a_killed_leader(

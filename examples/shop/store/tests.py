@@ -6,7 +6,7 @@ from django.utils import timezone
 
 from raftpay import OutcomeUnknown, Transaction, Transfer, to_json
 from raftpay.testing import InMemoryClient, webhook_request
-from store.ledger import Outbox, enqueue, send_pending
+from store.ledger import RETRY_AFTER, Outbox, enqueue, send_pending
 from store.models import HOLD_S, Order, place_order, top_up
 
 
@@ -56,6 +56,18 @@ class OrderTests(TestCase):
         )
         send_pending(self.ledger)
         assert self.available() == 3002
+
+    def test_an_order_waits_for_its_wallet(self):
+        send_pending(self.ledger)
+        ben = top_up("ben", 5000)
+        # This is the pause that a full quota gives the request for the wallet.
+        wallet = Outbox.objects.filter(request__contains=ben.wallet).earliest("id")
+        Outbox.objects.filter(id=wallet.id).update(retry_at=timezone.now() + RETRY_AFTER)
+        order = place_order(ben, 2000)
+        assert self.state(order) == "reserving"
+
+        Outbox.objects.filter(id=wallet.id).update(retry_at=timezone.now())
+        assert self.state(order) == "reserved"
 
     def test_an_order_expires_with_its_hold(self):
         order = place_order(self.ann, 2000)
