@@ -2,6 +2,7 @@
 #   kubectl create secret generic raftpay-verify-identity --from-file=backup.identity
 #   kubectl create secret generic raftpay-verify --from-literal=TARGET=s3://pay-backup/example \
 #     --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
+# Start the first test with `kubectl create job --from=cronjob/raftpay-verify first-test`.
 apiVersion: batch/v1
 kind: CronJob
 metadata:

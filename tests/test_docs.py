@@ -45,6 +45,8 @@ JSON_PAGE: Final = ROOT / "docs/reference/json.md"
 PAGE_BYTES_MAX: Final = 16_000
 # Messages, alerts and deployment files of past releases name these, so they must keep leading somewhere.
 RELEASED_GUIDES: Final = [
+    "docs/deploy.md",
+    "docs/disaster.md",
     "docs/guides/access.md",
     "docs/guides/backup-targets.md",
     "docs/guides/backup.md",
@@ -59,6 +61,25 @@ RELEASED_GUIDES: Final = [
     "docs/guides/relay.md",
     "docs/guides/spares.md",
     "docs/guides/standby.md",
+    "docs/ledger.md",
+    "docs/reliability.md",
+]
+RELEASED_LINKS: Final = [
+    "docs/develop/events.md#the-rule",
+    "docs/develop/http.md",
+    "docs/develop/outbox.md",
+    "docs/develop/relay.md",
+    "docs/develop/sql.md#export-to-parquet",
+    "docs/internals/testing.md",
+    "docs/operate/access.md",
+    "docs/operate/backups.md",
+    "docs/operate/deploy.md",
+    "docs/operate/gateways.md",
+    "docs/operate/members.md#spares",
+    "docs/operate/monitor.md#alert-with-prometheus",
+    "docs/operate/standby.md",
+    "docs/reference/limits.md",
+    "docs/reference/relay.md",
 ]
 RELEASED_RUNBOOK_ANCHORS: Final = {
     "backup-stalled",
@@ -141,8 +162,6 @@ def test_the_page_of_json_has_the_keys_that_commands_print() -> None:
 
 def test_a_written_page_stays_short() -> None:
     sizes = {name_of(page): page.stat().st_size for page in PAGES if page not in GENERATORS}
-    # It grows with each release.
-    del sizes["docs/earlier-releases.md"]
 
     assert [name for name, size in sizes.items() if size > PAGE_BYTES_MAX] == []
 
@@ -187,6 +206,10 @@ def test_no_page_links_to_a_guide_that_has_moved() -> None:
 
 def test_the_runbook_keeps_the_anchors_that_released_alerts_name() -> None:
     assert RELEASED_RUNBOOK_ANCHORS - anchors(ROOT / "docs/runbook.md") == set()
+
+
+def test_the_pages_that_releases_name_stay_in_place() -> None:
+    assert [link for link in RELEASED_LINKS if not resolves(link, ROOT, ROOT)] == []
 
 
 def test_every_page_that_the_source_names_exists() -> None:

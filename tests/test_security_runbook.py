@@ -118,7 +118,7 @@ def test_a_compromised_node_is_locked_out_and_replaced_while_payments_go_on(site
             site.copy_and_reload("n1")
             site.copy_and_reload("n3")
         if " member replace " in line:
-            site.start("n4")
+            site.start("n6")
             until(lambda: '"name":"n2"' not in "".join(run("raftpay member list --json").split()), "n2 stays")
         run("raftpay transfer bank ann 1.00")
 

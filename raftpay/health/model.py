@@ -3,6 +3,10 @@
 Each signal is a median, so a brief hiccup does not move it. Some signals are ratios that compare a node with the
 others. A small constant is added to both terms of each ratio, so that two tiny values never give a large ratio.
 
+Rules find the other causes. These need a model because heavy load looks much like them. So the disk's signal leaves out
+the time for its bytes, the CPU's counts only timers that are late while the process is not running, and the network's
+leave out the delay in both nodes. A round trip between zones is compared only with its own past.
+
 `make doctor` trains the tree (bench/doctor/) on signals from this same code, and writes model.json.
 """
 

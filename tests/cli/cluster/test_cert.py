@@ -103,19 +103,19 @@ def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(
     for line in ("ca --replace", "node n1 n2 n3", "client operator", "ca --drop-old"):
         assert raftpay("cert", *line.split()).exit_code == ExitCode.OK
     with (pay / "cluster.toml").open("a") as file:
-        file.write('[nodes.n4]\npeer = "host4:7101"\nclient = "host4:7201"\ndata = "data-n4"\njoins = true\n')
+        file.write('[nodes.n6]\npeer = "host6:7101"\nclient = "host6:7201"\ndata = "data-n6"\njoins = true\n')
     blocks = (Path(__file__).parents[3] / "docs" / "operate" / "members.md").read_text().split("```")[1::2]
-    (steps,) = [block.partition("\n")[2] for block in blocks if "raftpay cert node n4" in block]
+    (steps,) = [block.partition("\n")[2] for block in blocks if "raftpay cert node n6" in block]
 
     subprocess.run(["/bin/sh", "-ec", steps.replace("raftpay ", f"{sys.executable} -m raftpay_cli ")], check=True)
 
-    for name in ("n1", "n4"):
+    for name in ("n1", "n6"):
         host = pay / name / "tls"
         NodeTls("pay", name, host / f"node-{name}.crt")
         assert [key.name for key in host.glob("*.key")] == [f"node-{name}.key"]
         for authority in ("nodes-ca.crt", "clients-ca.crt"):
             assert (host / authority).read_bytes() == (pay / "tls" / authority).read_bytes()
-    assert "n4" in (pay / "n4" / "cluster.toml").read_text()
+    assert "n6" in (pay / "n6" / "cluster.toml").read_text()
 
 
 @pytest.mark.parametrize("written", range(4))
