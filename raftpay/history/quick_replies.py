@@ -1,10 +1,15 @@
 """Answers the most common queries in compiled code, from the ledger's tables and the files straight to a reply's bytes.
 
-Each method returns None unless it can answer at once. The query then takes the general path (ledger/query/queries.py),
-which is the specification. That path also waits for the disk and for missing segments, opens and repairs files, works
-in slices, reports invalid queries, and knows the rare rules.
+A query that misses pages in the kernel's cache waits for all of them in one `PageWait`, and is then tried again.
+
+The result is None if compiled code cannot answer. The query then takes the general path (ledger/query/queries.py),
+which is the specification. That path also waits for missing segments, opens and repairs files, deals with reads that
+fail, works in slices, reports invalid queries, and knows the rare rules.
 """
 
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec import Raw
@@ -22,10 +27,18 @@ from raftpay.ledger.query.queries import (
     account_cursor,
     check_account_query,
 )
-from raftpay.ledger.slices import try_slices
+from raftpay.ledger.slices import Answer, PageWait, Slices, as_disk_job, try_slices
 from raftpay.ledger.types import TIME_MAX
 
 _LIMITS: Final = ACCOUNT_ITEMS_PER_PAGE_MAX, ACCOUNT_ROWS_PER_PAGE_MAX
+# Each attempt gets one step further, as from an index to a row, unless the kernel has evicted the pages again.
+ATTEMPTS_MAX: Final = 16
+# Once the disk has this many reads of queries, each further query adds only one. A miss submits its read from the event
+# loop, and that could block if the disk's queue were full.
+DISK_READS_MAX: Final = 128
+
+# A page of an account, or an account's id and the time of a past balance.
+AccountRead = AccountQuery | tuple[str, int]
 
 
 class CompiledReplies:
@@ -35,11 +48,14 @@ class CompiledReplies:
         self._ledger, self._declined = ledger, (native.paging.NotAtOnce, CorruptionError)
         end_until, directory_bytes = TimeFloors(archive.sealed).end_until, archive.read_cache.directory_bytes_max
         self._replier = native.paging.Replier(reply_encoding(), archive, end_until, directory_bytes)
+        self._lock = archive.read_cache.lock
+        # The number of misses for which queries are waiting.
+        self._disk_reads = 0
 
     @property
     def reads(self) -> int:
         """The number of reads of files so far."""
-        return self._replier.reads
+        return self._replier.cache.reads
 
     def accounts(self, ids: list[str]) -> Raw | None:
         if len(ids) > ROWS_PER_SLICE:
@@ -53,33 +69,84 @@ class CompiledReplies:
         except self._declined:
             return None
 
-    def transfers(self, ids: list[str], prefix: str) -> Raw | None:
-        if len(ids) > ROWS_PER_SLICE:
-            return None
-        try:
-            return Raw(self._replier.transfers(self._ledger.tables, ids, prefix))
-        except self._declined:
-            return None
+    def transfers(self, ids: list[str], prefix: str) -> Slices[Raw | None]:
+        return self._fetching(partial(self._transfers, ids, prefix))
 
-    def balance_at(self, account_id: str, time: int) -> Raw | BalanceRecord | None:
+    def balance_at(self, account_id: str, time: int) -> Slices[Raw | BalanceRecord | None]:
+        return self._fetching(partial(self._balance_at, account_id, time))
+
+    def account_page(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[Raw] | None]:
+        """Raises ValueError for an invalid query. The page's `items` are the msgpack of the whole list."""
+        return self._fetching(partial(self._account_page, query, with_balances=with_balances))
+
+    def _fetching(self, attempt: Callable[[], Answer | None]) -> Slices[Answer | None]:
+        """Call `attempt` until it misses nothing in the page cache, and wait for the disk in between.
+
+        Each attempt starts afresh and never yields. So a reply shows the ledger at one moment, after the query began.
+        """
+        cache = self._replier.cache
+        for _ in range(ATTEMPTS_MAX):
+            cache.misses = None
+            cache.misses_max = DISK_READS_MAX - self._disk_reads
+            try:
+                found = attempt()
+            except self._declined:
+                found = None
+            if (misses := cache.misses) is not None:
+                if not (yield from self._wait_for(misses)):
+                    return None
+            elif found is None and self._lock.locked():
+                yield from as_disk_job(self._wait_for_lock)
+            else:
+                return found
+        return None
+
+    def _wait_for(self, misses: "native.paging.Misses") -> Slices[bool]:
+        self._disk_reads += misses.count
+        try:
+            return (yield from as_disk_job(misses.wait, partial(PageWait, add=self._add_misses)))
+        finally:
+            self._disk_reads -= misses.count
+
+    def _add_misses(self, query: AccountRead) -> bool:
+        """Implement `PageWait.add`, by an attempt whose result is thrown away."""
+        cache = self._replier.cache
+        misses = cache.misses
+        assert misses is not None, "no other query has run since the wait was yielded"
+        before = misses.count
+        if before >= cache.misses_max:
+            return True
+        # The query meets the same error when it has its turn, and reports it then.
+        with suppress(Exception):
+            if isinstance(query, AccountQuery):
+                self._account_page(query, with_balances=False)
+            else:
+                self._balance_at(*query)
+        self._disk_reads += misses.count - before
+        return misses.count > before
+
+    def _wait_for_lock(self) -> None:
+        """Wait for the thread that reads the files. On the general path, this query would keep the next one out."""
+        with self._lock:
+            return
+
+    # The result of these attempts is wrong if they have had a miss.
+
+    def _transfers(self, ids: list[str], prefix: str) -> Raw | None:
+        return None if len(ids) > ROWS_PER_SLICE else Raw(self._replier.transfers(self._ledger.tables, ids, prefix))
+
+    def _balance_at(self, account_id: str, time: int) -> Raw | BalanceRecord | None:
         tables = self._ledger.tables
         account = tables.accounts.rows.get(account_id)
         if account is None or time < (created_at := tables.accounts.created_at[account]):
             return None
-        try:
-            found = self._replier.balance_at(tables, account, min(time, TIME_MAX))
-        except self._declined:
-            return None
+        found = self._replier.balance_at(tables, account, min(time, TIME_MAX))
         return BalanceRecord(created_at, 0, 0, 0, 0) if found is None else Raw(found)
 
-    def account_page(self, query: AccountQuery, *, with_balances: bool) -> Page[Raw] | None:
-        """Raises ValueError for an invalid query. The page's `items` are the msgpack of the whole list."""
+    def _account_page(self, query: AccountQuery, *, with_balances: bool) -> Page[Raw] | None:
         tables, cursor = self._ledger.tables, check_account_query(query)
         if (account := tables.accounts.rows.get(query.account_id)) is None:
             return None
-        try:
-            row = -1 if cursor is None else min(cursor, TIME_MAX)
-            items, next_row = self._replier.page(tables, account, query, row, with_balances, _LIMITS)
-        except self._declined:
-            return None
+        row = -1 if cursor is None else min(cursor, TIME_MAX)
+        items, next_row = self._replier.page(tables, account, query, row, with_balances, _LIMITS)
         return Page(Raw(items), account_cursor(query, next_row))  # type: ignore[arg-type]  # It is only encoded.

@@ -37,6 +37,20 @@ class HistoryWait(DiskJob):
         self.is_over = False
 
 
+class PageWait(DiskJob):
+    """A wait for pages that the disk has been asked for. Queries that will run later can share it.
+
+    `add` takes such a query's arguments, asks the disk for the pages that it needs next, and returns whether it may
+    need still more. Call it only before any other query runs. It raises nothing.
+    """
+
+    __slots__ = ("add",)
+
+    def __init__(self, steps: Iterator[None], add: Callable[[Any], bool]) -> None:
+        super().__init__(steps)
+        self.add = add
+
+
 class LongWork(NamedTuple):
     """A query yields this before work that can take long, so that later queries of its connection need not wait.
 
@@ -52,7 +66,7 @@ Slices = Generator[Any, None, Answer]
 RunJob = Callable[[DiskJob, Callable[[], None]], None]
 
 
-def as_disk_job(work: Callable[[], Answer]) -> Slices[Answer]:
+def as_disk_job(work: Callable[[], Answer], make_job: Callable[[Iterator[None]], DiskJob] = DiskJob) -> Slices[Answer]:
     """Yield `work` as a DiskJob, then return its result or raise its exception."""
     answers: list[Answer] = []
 
@@ -60,7 +74,7 @@ def as_disk_job(work: Callable[[], Answer]) -> Slices[Answer]:
         answers.append(work())
         yield from ()
 
-    job = DiskJob(steps())
+    job = make_job(steps())
     yield job
     if job.error is not None:
         raise job.error

@@ -27,6 +27,15 @@ class Run:
     descriptor: int
     def __init__(self, pages: Any, shape: tuple[int, int, int, int], levels: list[tuple[int, int]]) -> None: ...
 
+class Misses:
+    count: int
+    def wait(self) -> bool: ...
+
+class Cache:
+    reads: int
+    misses: Misses | None
+    misses_max: int
+
 class Pager:
     def __init__(
         self,
@@ -37,7 +46,7 @@ class Pager:
     ) -> None: ...
 
 class Replier:
-    reads: int
+    cache: Cache
     def __init__(self, encoding: Any, archive: Any, end_until: Callable[[int], int], directory_bytes: int) -> None: ...
     def accounts(
         self, tables: Any, ids: list[str], rows: list[int | None], details: Iterator[tuple[str, str]]

@@ -2,7 +2,7 @@
 """Reads rows from memory and from the lookup files on disk, and encodes them straight into a reply.
 
     queries/records.pxi  writes and verifies the records of a row-major lookup file
-    queries/files.pxi    File and Cache, which read lookup files
+    queries/files.pxi    File and Cache, which read lookup files, and Misses
     queries/index.pxi    Run, which searches a file of the key index or of the index by account
     queries/output.pxi   Output and Form, which write msgpack
     queries/rows.pxi     RowReader, which loads and encodes one row
@@ -22,6 +22,7 @@ from cpython.memoryview cimport PyMemoryView_FromMemory
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport INT64_MAX, uint8_t, uint32_t
 from libc.string cimport memcmp, memcpy, memmove
+from posix.unistd cimport pread
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -83,11 +84,11 @@ cdef class Pager(RowReader):
         try:
             for number in numbers:
                 file = self._open(number)
-                entries = self._cache.entries(file, account, first, last)
+                entries = self.cache.entries(file, account, first, last)
                 for at in range(entries.end - entries.first):
                     entry = entries.end - 1 - at if newest_first else entries.first + at
                     if len(rows) + self._encoded == limit or looked_at == looked_at_max:
-                        next_row = file.first + self._cache.place(file, entry)
+                        next_row = file.first + self.cache.place(file, entry)
                         file.check(first <= next_row < last)
                         return self._AccountRows(self._flushed(rows), looked_at, next_row)
                     looked_at += 1

@@ -25,7 +25,7 @@ from raftpay.errors import (
     Rejected,
     TooLargeError,
 )
-from raftpay.history.quick_replies import CompiledReplies
+from raftpay.history.quick_replies import AccountRead, CompiledReplies
 from raftpay.ledger import ChangePage, Ledger
 from raftpay.ledger.slices import Slices
 from raftpay.protocol import (
@@ -232,13 +232,14 @@ class Service:
         if read != "local" and self._refuse_if_stale(call, request):
             return
         steps = self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access), read)
+        wanted = _account_read(request)
         if read == "linearizable":
             ahead = self._ledger.queries.prefetch_for(request.query) if isinstance(request, TransfersRequest) else None
-            self.reads.submit(call, steps, ahead, is_heavy=is_heavy)
+            self.reads.submit(call, steps, ahead, is_heavy=is_heavy, wanted=wanted)
         elif read == "local":
-            self.reads.submit_local(call, steps, is_heavy=is_heavy)
+            self.reads.submit_local(call, steps, is_heavy=is_heavy, wanted=wanted)
         else:
-            self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
+            self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy, wanted=wanted)
 
     def _refuse_if_stale(self, call: Call, request: Request, *, has_passed_barrier: bool = False) -> bool:
         """Refuse a query that needs current data if another cluster may have newer data. Return whether it did."""
@@ -331,6 +332,12 @@ class Service:
             call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {request.index}; ask again")
         else:
             self._submit_query(_digest, call, request)
+
+
+def _account_read(request: Request) -> AccountRead | None:
+    if isinstance(request, protocol.HistoryRequest):
+        return request.query
+    return (request.account_id, request.time) if isinstance(request, protocol.BalanceAt) else None
 
 
 def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:

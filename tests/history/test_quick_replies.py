@@ -16,7 +16,7 @@ from raftpay.history.archive import Archive
 from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent, PagedFile
 from raftpay.history.missing import MissingSegments
 from raftpay.history.queries import SealedFiles
-from raftpay.history.quick_replies import CompiledReplies
+from raftpay.history.quick_replies import ATTEMPTS_MAX, DISK_READS_MAX, CompiledReplies
 from raftpay.history.summaries import decode_summary
 from raftpay.ledger import (
     TIME_MAX,
@@ -34,7 +34,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.internal_accounts import FILES_ACCOUNT
 from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.slices import run_slices
+from raftpay.ledger.slices import PageWait, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import AUDIT_ACCOUNT, COMMAND_VERSION, AuditEvent, Operate, OperatorAction, UpdateAccount
 from raftpay.server.queries.query_replies import LookupReply
@@ -48,30 +48,49 @@ QUIET = ("quiet", "late", FILES_ACCOUNT, "unused")
 ASKED = (*NAMES, *NAMES, *QUIET, AUDIT_ACCOUNT)
 
 
-class WarmReplies:
-    """Asks CompiledReplies again if it declines, after reading all files, because the kernel may evict any page.
+class WholeReplies:
+    """Runs the queries of CompiledReplies to their end. With `is_cold`, it first drops the files from the page cache.
 
-    `reads` counts the reads of the last attempt.
+    `reads` counts the reads of the last attempt, and `waits` the last query's waits for the disk.
     """
 
     def __init__(self, ledger, archive, folder):
-        self._replies, self._folder, self.reads = CompiledReplies(ledger, archive), folder, 0
+        self.replies, self._folder = CompiledReplies(ledger, archive), folder
+        self.accounts = self.replies.accounts
+        self.is_cold = False
+        self.reads = self.waits = 0
         (folder / "probe").write_bytes(b"x")
-        with (folder / "probe").open("rb") as file:
-            if native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is None:
-                pytest.skip("this file system cannot read from the page cache alone")
+        if not self._is_cached("probe"):
+            pytest.skip("this file system cannot read from the page cache alone")
+
+    def _is_cached(self, name):
+        with (self._folder / name).open("rb") as file:
+            return native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is not None
+
+    def evict(self):
+        for path in self._folder.glob("index/*"):
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def finish(self, slices, after_wait=lambda: None):
+        self.waits = 0
+        while True:
+            before = self.replies.reads
+            try:
+                job = next(slices)
+            except StopIteration as end:
+                self.reads = self.replies.reads - before
+                return end.value
+            run(job.steps)
+            self.waits += 1
+            assert self.waits <= ATTEMPTS_MAX
+            after_wait()
 
     def __getattr__(self, name):
         def ask(*given, **named):
-            for _ in range(3):
-                before = self._replies.reads
-                found = getattr(self._replies, name)(*given, **named)
-                self.reads = self._replies.reads - before
-                if found is not None or not self.reads:
-                    break
-                for path in self._folder.glob("index/*"):
-                    path.read_bytes()
-            return found
+            if self.is_cold:
+                self.evict()
+            return self.finish(getattr(self.replies, name)(*given, **named))
 
         return ask
 
@@ -81,7 +100,7 @@ class Node:
 
     def __init__(self, archive, sizes):
         self.archive, self.ledger, self.kept = archive, Ledger(SealedFiles(archive), sizes=sizes), Ledger(sizes=sizes)
-        self.quick = WarmReplies(self.ledger, archive, archive.disk.root)
+        self.quick = WholeReplies(self.ledger, archive, archive.disk.root)
 
     def apply(self, request, step=10**8, version=COMMAND_VERSION):
         for ledger in (self.ledger, self.kept):
@@ -191,7 +210,9 @@ class Story:
             with_balances = dice.random() < 0.3
             for _ in range(4):
                 right = (node.kept.account_balances if with_balances else node.kept.account_transfers)(query)
-                assert self._compare("page", node.quick.account_page(query, with_balances=with_balances), right), query
+                quick = node.quick.account_page(query, with_balances=with_balances)
+                # A filter that few rows pass can use up the attempts.
+                assert self._compare("page", quick, right) or node.quick.waits == ATTEMPTS_MAX, query
                 self.seen.update(("total", True) for one in right.items if getattr(one, "hold_total", 0))
                 if not (query := structs.replace(query, cursor=right.cursor)).cursor:
                     break
@@ -223,6 +244,7 @@ def test_replies_have_the_bytes_that_python_makes(node, seed):
             node.seal(behind=turn % 4 == 3)
         story.go_on(story.dice.choice((0, 1, 20)))
         node.open_files()
+        node.quick.is_cold = turn in (2, 5)
 
         story.compare_lookups(100)
         story.compare_balances(40)
@@ -300,12 +322,119 @@ def old_replies(story):
     ]
 
 
-def test_it_declines_while_another_thread_reads(story):
-    with story.node.archive.read_cache.lock:
-        assert old_replies(story) == [None] * 4
-        assert story.node.quick.accounts(["a"]) is not None
+def test_it_waits_while_another_thread_reads(story):
+    quick, query = story.node.quick, AccountQuery("a", limit=3)
+    slices = quick.replies.account_page(query, with_balances=False)
 
-    assert None not in old_replies(story)
+    with story.node.archive.read_cache.lock:
+        assert next(slices) is not None
+        assert quick.accounts(["a"]) is not None
+
+    assert encoded(quick.finish(slices)) == encoded(story.node.kept.account_transfers(query))
+
+
+WALLETS = [f"w{number}" for number in range(300)]
+
+
+@pytest.fixture
+def cold(tmp_path):
+    """A node with the transfers t00000 to t11999 in four segments, none of which is in the page cache."""
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, writes_row_major=True)) as archive:
+        node, dice = Node(archive, WindowSizes(3000, 3000)), Random(1)
+        node.apply(CreateAccounts([Account(name, "EUR") for name in WALLETS]))
+        for first in range(0, 12_000, 3000):
+            numbers = range(first, first + 3000)
+            node.apply(CreateTransfers([Transfer(f"t{one:05}", *dice.sample(WALLETS, 2), 1) for one in numbers]))
+        node.seal()
+        node.apply(CreateTransfers([]))
+        node.open_files()
+        node.quick.evict()
+        if sum(node.quick._is_cached(name) for name in archive.derived if name.startswith("index/")) > 4:
+            pytest.skip("this file system keeps its files in memory")
+        node.quick.evict()
+        yield node
+
+
+def looked_up(node, ids):
+    return encoded(LookupReply(node.kept, ids, "", 2**30).transfers())
+
+
+def test_the_pages_of_many_old_transfers_are_fetched_together(cold):
+    ids = [f"t{number:05}" for number in range(0, 9000, 150)]
+
+    assert encoded(cold.quick.transfers(ids, "")) == looked_up(cold, ids)
+    # An index has two levels here, and then comes the row.
+    assert 1 <= cold.quick.waits <= 4
+
+
+def test_the_rows_of_a_page_are_fetched_together(cold):
+    query = AccountQuery("w7", limit=60)
+
+    page = cold.quick.account_page(query, with_balances=False)
+
+    assert encoded(page) == encoded(cold.kept.account_transfers(query))
+    assert 1 <= cold.quick.waits <= 4
+
+
+def test_later_queries_share_a_wait(cold):
+    time, quick = cold.kept.time - 25 * 10**7, cold.quick
+    wanted = [AccountQuery("w1", limit=5), *((name, time) for name in WALLETS[::30])]
+
+    for wait in quick.replies.account_page(AccountQuery("w7", limit=60), with_balances=False):
+        assert not wait.add(AccountQuery("w1", limit=-1))
+        wanted = [one for one in wanted if wait.add(one)]
+
+    waits = 0
+    for name in WALLETS[::30]:
+        assert encoded(quick.balance_at(name, time)) == encoded(cold.kept.balance_at(name, time))
+        waits += quick.waits
+    assert waits <= 3
+
+
+def test_the_disk_is_asked_for_a_limited_number_of_pages_at_once(cold):
+    replies = cold.quick.replies
+    for name in WALLETS:
+        cold.quick.balance_at(name, TIME_MAX)
+    queries = [replies.account_page(AccountQuery(name, limit=60), with_balances=False) for name in WALLETS[:10]]
+
+    for query in queries:
+        cold.quick.evict()
+        next(query, None)
+
+    assert DISK_READS_MAX <= replies._disk_reads < DISK_READS_MAX + len(queries)
+    queries.clear()
+    del query
+    assert replies._disk_reads == 0
+
+
+def test_a_reply_shows_the_ledger_after_its_last_wait(cold):
+    ids = ["t00100", "late"]
+    slices = cold.quick.replies.transfers(ids, "")
+    assert isinstance(next(slices), PageWait)
+
+    cold.apply(CreateTransfers([Transfer("late", "", "", 1, flags=REVERSAL, target_id="t11000")]))
+
+    assert cold.kept.lookup_transfers(["late"]) != [None]
+    assert encoded(cold.quick.finish(slices)) == looked_up(cold, ids)
+
+
+def test_a_query_whose_pages_are_always_evicted_again_is_left_to_the_general_path(cold):
+    slices = cold.quick.replies.transfers([f"t{number:05}" for number in range(0, 9000, 150)], "")
+
+    assert cold.quick.finish(slices, after_wait=cold.quick.evict) is None
+    assert cold.quick.waits == ATTEMPTS_MAX
+
+
+def test_a_read_that_fails_is_left_to_the_path_that_repairs_the_file(cold, tmp_path):
+    query, path = AccountQuery("w7", limit=60), tmp_path / cold.archive.derived[0]
+    whole = path.read_bytes()
+    os.truncate(path, PAGE_BYTES)
+
+    assert cold.quick.account_page(query, with_balances=False) is None
+    assert cold.quick.waits == 1
+    page = cold.ledger.queries.account_reply(query, with_balances=False)
+    assert encoded(page) == encoded(cold.kept.account_transfers(query))
+    assert path.read_bytes() == whole
 
 
 def test_it_opens_no_file(story):
@@ -363,7 +492,7 @@ def garble_run(dice, run, path, whole):
 @pytest.mark.long
 def test_no_file_makes_it_read_out_of_bounds(story, tmp_path):
     """`make sanitize` sees those reads that do not crash."""
-    dice, archive, quick, outcomes = story.dice, story.node.archive, story.node.quick._replies, Counter()
+    dice, archive, quick, outcomes = story.dice, story.node.archive, story.node.quick, Counter()
     runs = {one: (tmp_path / one.name).read_bytes() for index in archive.indexes for one in index.runs}
     for _ in range(600):
         number, one = dice.randrange(archive.segments), dice.choice([*runs])
@@ -407,7 +536,7 @@ def test_a_row_costs_one_read_at_any_age(tmp_path):
             node.open_files()
             for age in (9, segments // 2, segments - 2):
                 check_reads(node, dice.choice(names), ids[250 * age], times[age])
-        assert node.quick._replies.reads > 1000
+        assert node.quick.replies.reads > 1000
 
 
 def check_reads(node, name, id_, time):

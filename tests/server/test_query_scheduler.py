@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Iterator
 
 from raftpay.config import LimitsConfig
-from raftpay.ledger.slices import LongWork, as_disk_job
+from raftpay.ledger.slices import LongWork, PageWait, as_disk_job
 from raftpay.server.payment_priority import PaymentPriority
-from raftpay.server.queries.reads import QueryScheduler
+from raftpay.server.queries.reads import PendingQuery, QueryScheduler
 from raftpay.server.rpc.calls import Call
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.rpc.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
@@ -177,5 +177,33 @@ def test_who_sends_megabytes_is_read_a_part_a_turn_and_a_few_in_each() -> None:
 
         assert read == [0, BULK_PER_TURN, 2 * BULK_PER_TURN, 3 * BULK_PER_TURN]
         assert modest.is_read
+
+    run_scenario(scenario)
+
+
+def test_the_next_queries_of_a_connection_share_a_wait_for_pages_and_keep_their_order() -> None:
+    async def scenario() -> None:
+        added = []
+        queries, reader = QueryScheduler("n1", lambda job, then: then(), PaymentPriority(int)), Collected()
+        # On a busy machine the slice could end before the queries are added.
+        queries._now_s = float
+
+        def add(wanted: str) -> bool:
+            added.append(wanted)
+            return wanted == "deep"
+
+        def answer(call: Call) -> Iterator[PageWait]:
+            for _ in range(2 if call.message_id == 0 else 0):
+                yield PageWait(iter(()), add)
+            call.answer(None)
+
+        for number, wanted in enumerate(("first", "cached", None, "deep")):
+            call = RpcCall(reader, number)
+            queries.update_counts(call, 1)
+            queries.add_counted([PendingQuery(call, answer(call), wanted=wanted)])
+        await until(lambda: len(reader.responses) == 4)
+
+        assert added == ["cached", "deep", "deep"]
+        assert [message.message_id for message in reader.messages()] == [0, 1, 2, 3]
 
     run_scenario(scenario)

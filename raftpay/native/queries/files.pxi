@@ -4,23 +4,25 @@
 
 cdef extern from *:
     """
+    #include <errno.h>
     #include <sys/uio.h>
     #include <unistd.h>
     #ifdef __linux__
     #include <sys/syscall.h>
     #endif
 
-    /* As in indexes/keys_and_filters.pxi. */
-    static inline int read_cached(int descriptor, char *to, size_t size, long long offset) {
+    /* preadv2 with RWF_NOWAIT. Returns how many of the bytes are cached, or -1 if the read has failed. */
+    static inline long read_cached(int descriptor, char *to, size_t size, long long offset) {
     #ifdef SYS_preadv2
         struct iovec part = {to, size};
-        return syscall(SYS_preadv2, descriptor, &part, 1, offset, 0L, 8) == (long)size;
+        long done = syscall(SYS_preadv2, descriptor, &part, 1, offset, 0L, 8);
+        return done < 0 && errno == EAGAIN ? 0 : done;
     #else
-        return 0;
+        return -1;
     #endif
     }
     """
-    bint read_cached(int descriptor, char *to, size_t size, int64 offset) noexcept
+    long read_cached(int descriptor, char *to, size_t size, int64 offset) noexcept
 
 cdef object crc32c, mmap, MAP_PRIVATE
 from crc32c import crc32c
@@ -36,6 +38,7 @@ cdef enum:
     UPPER_PAGES = 240
     RECENT_ROWS = 32
     BLOCKS_MIN = 16
+    MISSES_MAX = 128
 
 cdef struct Section:
     int64 start, size
@@ -56,11 +59,40 @@ cdef struct Range:
 cdef struct Tag:
     int64 serial, number
 
+cdef struct Miss:
+    int descriptor
+    int64 offset, size
+
 cdef int64 _opened = 0
 
 
 class NotAtOnce(Exception):
     """Stops a query of the Replier that needs a wait for the disk, a repair, too much work, or a rare rule."""
+
+
+class NotCached(NotAtOnce):
+    """Stops one part of a query at a miss. The other parts may go on, so that the disk works on all misses at once."""
+
+
+@cython.final
+cdef class Misses:
+    """Reads that did not find their bytes in the page cache. Each has already made the kernel ask the disk."""
+
+    cdef Miss[MISSES_MAX] _misses
+    cdef readonly int count
+
+    def wait(self):
+        """Block until the kernel has the bytes of all misses, without the GIL. Return False if a read has failed.
+
+        This needs no lock. The bytes are thrown away, so it does no harm if a file has been closed meanwhile.
+        """
+        cdef char[PAGE_BYTES + RECORD_BYTES_MAX] unused
+        cdef Miss *miss = self._misses
+        cdef Miss *end = miss + self.count
+        with nogil:
+            while miss < end and pread(miss.descriptor, unused, miss.size, miss.offset) == miss.size:
+                miss += 1
+        return miss == end
 
 
 cdef inline int64 _value(const char *row, const Field *field) noexcept:
@@ -183,7 +215,8 @@ cdef class Cache:
     """Reads parts of files, verifies them, and keeps some. What a method returns is valid until the next call.
 
     It has `directory_bytes` for the blocks of row-major files' directories. If a read fails or would block, it asks the
-    file's Python reader if `may_wait` is set, and raises NotAtOnce otherwise. `reads` counts the system calls.
+    file's Python reader if `may_wait` is set, and raises NotAtOnce otherwise. A read that would block is then added to
+    `misses`, and the error is NotCached until those number `misses_max`. `reads` counts the system calls.
     """
 
     cdef object _memory
@@ -198,6 +231,8 @@ cdef class Cache:
     cdef unsigned int _newest
     cdef bint _may_wait
     cdef readonly int64 reads
+    cdef public Misses misses
+    cdef public int misses_max
 
     def __cinit__(self, int64 directory_bytes, *, bint may_wait):
         cdef int64 page_bytes = (RECENT_PAGES + UPPER_PAGES) * PAGE_BYTES, row_bytes = RECENT_ROWS * RECORD_BYTES_MAX
@@ -212,9 +247,19 @@ cdef class Cache:
         self._blocks = self._rows + row_bytes
         self._block_tags = <Tag *>(self._blocks + self._block_count * BLOCK_BYTES)
 
-    cdef inline bint read(self, Pages file, char *to, int64 size, int64 offset) noexcept:
-        self.reads += file.descriptor >= 0
-        return file.descriptor >= 0 and read_cached(file.descriptor, to, size, offset)
+    cdef bint read(self, Pages file, char *to, int64 size, int64 offset) except -1:
+        if file.descriptor < 0 or offset < 0:
+            return False
+        self.reads += 1
+        cdef long done = read_cached(file.descriptor, to, size, offset)
+        if done == size or done < 0 or self._may_wait:
+            return done == size
+        if self.misses is None:
+            self.misses = Misses()
+        assert self.misses.count < MISSES_MAX and size <= PAGE_BYTES + RECORD_BYTES_MAX
+        self.misses._misses[self.misses.count] = Miss(file.descriptor, offset, size)
+        self.misses.count += 1
+        raise NotCached if self.misses.count < min(self.misses_max, <int>MISSES_MAX) else NotAtOnce
 
     # Whole pages.
 

@@ -20,13 +20,18 @@ cdef class Replier(RowReader):
     It opens no file and repairs none, and it takes the read cache's lock only if that is free. It raises
     CorruptionError for a file whose numbers contradict each other. history/quick_replies.py is its only user.
 
-    `_block_columns` are those of the block in memory that has the rows [`_block_first`, `_block_end`).
+    A query goes on past rows that are not cached, to find its other misses. **Its result is then wrong**, so the caller
+    must look at `cache.misses` after each query, and reset it.
+
+    `_block_columns` are those of the block in memory that has the rows [`_block_first`, `_block_end`). Once a query
+    has used the key index, `_id_runs` has its files with their bounds, and `_target_runs` those that have other keys.
     """
 
     cdef object _archive, _sealed, _opened, _lock, _end_until, _is_in_prefix, _tables, _transfers
     cdef str _files_account
     cdef Form _account_form
-    cdef tuple _block_columns
+    cdef tuple _block_columns, _hash_keys
+    cdef list _id_runs, _target_runs
     cdef int64 _block_first, _block_end, _base, _segments, _work, _reads_before
     cdef bint _is_locked
 
@@ -42,11 +47,11 @@ cdef class Replier(RowReader):
         self._begin(accounts.ids, accounts.currencies)
         self._tables, self._transfers, self._base, self._segments = tables, transfers, transfers.base, transfers.base_segment
         self._block_first = self._block_end = self._work = 0
-        self._reads_before = self._cache.reads
+        self._reads_before = self.cache.reads
         return 0
 
     cdef int _finish(self) except -1:
-        self._tables = self._transfers = self._block_columns = None
+        self._tables = self._transfers = self._block_columns = self._id_runs = self._target_runs = None
         if self._is_locked:
             self._is_locked = False
             self._lock.release()
@@ -54,7 +59,7 @@ cdef class Replier(RowReader):
 
     cdef inline int _charge(self) except -1:
         self._work += 1
-        if self._work + READ_WORK * (self._cache.reads - self._reads_before) > WORK_MAX:
+        if self._work + READ_WORK * (self.cache.reads - self._reads_before) > WORK_MAX:
             raise NotAtOnce
         if self._reply.size > REPLY_BYTES_MAX:
             raise NotAtOnce
@@ -91,10 +96,14 @@ cdef class Replier(RowReader):
         try:
             for transfer_id in ids:
                 self._charge()
-                if self._find(transfer_id) and self._cells[FLAGS] != NOTE and (not prefix or self._is_visible(prefix)):
-                    self._put_looked_up()
-                else:
-                    self._reply.put(b"\xc0", 1)
+                try:
+                    is_found = self._find(transfer_id) and self._cells[FLAGS] != NOTE
+                    if is_found and (not prefix or self._is_visible(prefix)):
+                        self._put_looked_up()
+                    else:
+                        self._reply.put(b"\xc0", 1)
+                except NotCached:
+                    continue
             return self._reply.as_array(len(ids))
         finally:
             self._finish()
@@ -307,8 +316,8 @@ cdef class Replier(RowReader):
             if number < first:
                 continue
             run = _compiled(covering)
-            place = run.count_below(self._cache, key + (walk.step < 0)) - (walk.step < 0)
-            entry = run.entry(self._cache, place) if 0 <= place < run.count else Entry(~0ULL, 0)
+            place = run.count_below(self.cache, key + (walk.step < 0)) - (walk.step < 0)
+            entry = run.entry(self.cache, place) if 0 <= place < run.count else Entry(~0ULL, 0)
             if entry.key >> SEGMENT_BITS != <uint64>walk.account:
                 _pass(walk, last if walk.step > 0 else first)
                 return True
@@ -382,26 +391,40 @@ cdef class Replier(RowReader):
         return 0
 
     cdef int _add_sealed(self, Page *page) except -1:
-        cdef int64 last = min(page.last, self._base), at, entry
+        cdef int64 last = min(page.last, self._base)
         cdef Walk walk = self._walk(page.account, page.first, last, -1 if page.newest_first else 1)
         cdef int64 number = self._next_segment(&walk)
-        cdef Range entries
-        cdef File file
         while number >= 0:
-            file = self._open(number)
-            if not file.is_row_major and page.limit > COLUMNAR_ITEMS_MAX:
-                raise NotAtOnce
-            entries = self._cache.entries(file, page.account, page.first, last)
-            for at in range(entries.end - entries.first):
-                entry = entries.end - 1 - at if page.newest_first else entries.first + at
+            try:
+                self._add_segment(page, self._open(number), last)
+            except NotCached:
+                # Assume that the segment has one item, so that no more directories are fetched than the page can need.
                 if _is_full(page):
-                    page.next_row = file.first + self._cache.place(file, entry)
-                    return file.check(page.first <= page.next_row < last)
-                self._charge()
+                    raise
+                page.count += 1
+            if page.next_row >= 0:
+                break
+            number = self._next_segment(&walk)
+        return 0
+
+    cdef int _add_segment(self, Page *page, File file, int64 last) except -1:
+        if not file.is_row_major and page.limit > COLUMNAR_ITEMS_MAX:
+            raise NotAtOnce
+        cdef Range entries = self.cache.entries(file, page.account, page.first, last)
+        cdef int64 at, entry, count
+        for at in range(entries.end - entries.first):
+            entry = entries.end - 1 - at if page.newest_first else entries.first + at
+            if _is_full(page):
+                page.next_row = file.first + self.cache.place(file, entry)
+                return file.check(page.first <= page.next_row < last)
+            self._charge()
+            count = page.count
+            try:
                 self._load_entry(file, page.account, entry)
                 if self._look_at_row(page):
                     self._put_item(page)
-            number = self._next_segment(&walk)
+            except NotCached:
+                page.count = count + 1
         return 0
 
     cdef inline bint _look_at_row(self, Page *page) noexcept:
@@ -441,24 +464,33 @@ cdef class Replier(RowReader):
             self._load_from_memory(cells.all, place, row)
         return True
 
-    cdef tuple _key_runs(self):
-        """Return the files of the key index, which can rule out a key only if no segment is missing."""
+    cdef int _list_key_runs(self) except -1:
+        """List the files of the key index, which can rule out a key only if no segment is missing."""
+        if self._id_runs is not None:
+            return 0
         self._lock_files()
         if self._sealed.missing:
             raise NotAtOnce
-        return self._archive.index.runs
+        index = self._archive.index
+        self._hash_keys = tuple(index.hasher.keys)
+        self._id_runs = [(run, run.head.bounds) for run in index.runs if <int64>run.head.first < self._segments]
+        self._target_runs = [run for run, _ in self._id_runs if run.head.other_keys]
+        return 0
 
-    cdef int _hits(self, run, uint64 fingerprint, int64 end, int64 *rows) except -1:
+    cdef int _hits(self, run, uint64 fingerprint, int64 end, int64 *rows, bint asks_filter) except -1:
         """Store the rows below `end` that a run has under a fingerprint in `rows`, and return how many there are."""
         cdef Run compiled = _compiled(run)
         cdef int64 place, ordinal, number, row, count = 0
         cdef Entry entry
-        if not compiled.count or not compiled.may_have(self._cache, fingerprint, run.memory):
-            return 0
-        sealed, place = self._sealed, compiled.count_below(self._cache, fingerprint)
+        try:
+            if not compiled.count or asks_filter and not compiled.may_have(self.cache, fingerprint, run.memory):
+                return 0
+        except NotCached:
+            return 0  # Go on to the filters of the other runs.
+        sealed, place = self._sealed, compiled.count_below(self.cache, fingerprint)
         while place < compiled.count:
             self._charge()
-            entry = compiled.entry(self._cache, place)
+            entry = compiled.entry(self.cache, place)
             if entry.key != fingerprint:
                 break
             if count == HITS_MAX:
@@ -474,37 +506,37 @@ cdef class Replier(RowReader):
         return count
 
     cdef bint _find_sealed(self, const char *text, int64 size, int64 end) except -1:
-        cdef tuple runs = self._key_runs()
-        cdef uint64 fingerprint = _fingerprint(text, size, self._archive.index.hasher.keys[0])
+        self._list_key_runs()
+        cdef uint64 fingerprint = _fingerprint(text, size, self._hash_keys[0])
+        cdef list runs = [run for run, bounds in self._id_runs if _is_within(text, size, bounds)]
         cdef int64[HITS_MAX] rows
         cdef int at
         cdef File file
         for run in runs:
-            if <int64>run.head.first < self._segments and _is_within(text, size, run.head.bounds):
-                for at in range(self._hits(run, fingerprint, end, rows)):
-                    file = self._file_of_row(rows[at])
-                    self._load(file, rows[at] - file.first)
-                    self._read_text(ID)
-                    if self._text.size == size and not memcmp(self._text.start(), text, size):
-                        return True
+            # If only one run can have the id, its filter could save one read at most, and may take one.
+            for at in range(self._hits(run, fingerprint, end, rows, len(runs) > 1)):
+                file = self._file_of_row(rows[at])
+                self._load(file, rows[at] - file.first)
+                self._read_text(ID)
+                if self._text.size == size and not memcmp(self._text.start(), text, size):
+                    return True
         return False
 
     cdef Totals _targeting(self, int64 end) except *:
         """Add up the rows on disk below `end` that post, void, expire or reverse the current row, which stays loaded."""
-        cdef tuple runs = self._key_runs()
-        cdef uint64 fingerprint = _fingerprint(<const char *>&self._number, 8, self._archive.index.hasher.keys[3])
+        self._list_key_runs()
+        cdef uint64 fingerprint = _fingerprint(<const char *>&self._number, 8, self._hash_keys[3])
         cdef int64 own = _count_up_to(self._sealed.firsts, self._segments, self._number) - 1, flags
         cdef int64[HITS_MAX] rows
         cdef Totals totals = Totals(0, 0)
         cdef const char *row
         cdef int at
         cdef File file
-        for run in runs:
-            head = run.head
-            if head.other_keys and <int64>head.last >= own and <int64>head.first < self._segments:
-                for at in range(self._hits(run, fingerprint, end, rows)):
+        for run in self._target_runs:
+            if <int64>run.head.last >= own:
+                for at in range(self._hits(run, fingerprint, end, rows, True)):
                     file = self._file_of_row(rows[at])
-                    row = self._cache.row(file, rows[at] - file.first)
+                    row = self.cache.row(file, rows[at] - file.first)
                     flags = _value(row, &file.column[<int>FLAGS].number)
                     if flags & TARGETED and _value(row, &file.column[<int>LINK].number) == self._number:
                         totals.flags |= flags

@@ -67,7 +67,7 @@ cdef class RowReader:
     rows have ended so far, and `_statuses` what became of them. `_id` and `_currency` are those of `_account`.
     """
 
-    cdef Cache _cache
+    cdef readonly Cache cache
     cdef Output _text, _reply
     cdef File _file
     cdef tuple _columns
@@ -86,7 +86,7 @@ cdef class RowReader:
     cdef object _encode_date, _encode_metadata
 
     def __init__(self, encoding, Cache cache not None):
-        self._cache, self._text, self._reply = cache, Output(), Output()
+        self.cache, self._text, self._reply = cache, Output(), Output()
         self._count = len(encoding.are_texts)
         assert LATER <= self._count <= CELLS_MAX - 8
         for column, is_text in enumerate(encoding.are_texts):
@@ -96,11 +96,6 @@ cdef class RowReader:
         self._balance_form, self._status_names = Form(*encoding.balance_form), encoding.status_names
         self._encode_date, self._encode_metadata = encoding.encode_date, encoding.encode_metadata
         self._audit_account = encoding.audit_account
-
-    @property
-    def reads(self):
-        """The number of system calls so far that have read a file."""
-        return self._cache.reads
 
     @cython.final
     cdef int _begin(self, ids, currencies) except -1:
@@ -121,7 +116,7 @@ cdef class RowReader:
 
     @cython.final
     cdef int _load(self, File file, int64 place) except -1:
-        cdef const char *row = self._cache.row(file, place)
+        cdef const char *row = self.cache.row(file, place)
         cdef int at
         assert file.columns == self._count
         for at in range(self._count + 8):
@@ -133,7 +128,7 @@ cdef class RowReader:
     cdef int _load_entry(self, File file, int64 account, int64 entry) except -1:
         """Load one of the account's rows, with the account's own balances right after the columns."""
         cdef int64 *balances = self._cells + self._count
-        self._load(file, self._cache.place(file, entry))
+        self._load(file, self.cache.place(file, entry))
         if self._cells[DEBIT] != account:
             file.check(self._cells[CREDIT] == account)
             memcpy(balances, balances + 4, 4 * sizeof(int64))
@@ -142,7 +137,7 @@ cdef class RowReader:
     @cython.final
     cdef bint _load_last(self, File file, int64 account, int64 last, int64 time) except -1:
         """Load the account's newest row in the file that is below `last` and not after `time`. Return if it has one."""
-        cdef Range entries = self._cache.entries(file, account, 0, last)
+        cdef Range entries = self.cache.entries(file, account, 0, last)
         # Try the account's last row first, because it is the answer in all segments but one.
         cdef int64 entry = entries.end - 1, found = -1
         while entries.first < entries.end:
@@ -234,10 +229,10 @@ cdef class RowReader:
         cdef Range span
         if file.is_row_major:
             if file.column[column].size.mask or file.column[column].size.least:
-                self._add_text_of_record(file, column, self._cache.row(file, place))
+                self._add_text_of_record(file, column, self.cache.row(file, place))
         else:
             is_uuid = column == ID and file.has_uuids
-            span = Range(UUID_BYTES * place, UUID_BYTES * (place + 1)) if is_uuid else self._cache.text(file, column, place)
+            span = Range(UUID_BYTES * place, UUID_BYTES * (place + 1)) if is_uuid else self.cache.text(file, column, place)
             self._add_stored(file, file.column[column].texts, span.first, span.end - span.first)
         if column == ID and file.has_uuids and self._text.size:
             file.check(self._text.size == UUID_BYTES)
@@ -247,7 +242,7 @@ cdef class RowReader:
     @cython.final
     cdef int _add_stored(self, File file, Section section, int64 offset, int64 size) except -1:
         file.check(0 <= size <= PIECE_BYTES_MAX)
-        return self._cache.copy(file, section, offset, size, self._text.grow(size))
+        return self.cache.copy(file, section, offset, size, self._text.grow(size))
 
     @cython.final
     cdef int _add_text_of_record(self, File file, int column, const char *row) except -1:
@@ -283,12 +278,12 @@ cdef class RowReader:
     cdef int _add_caller(self, File file) except -1:
         cdef int64 number
         if file.is_row_major:
-            number = _value(self._cache.row(file, self._place), &file.column[<int>CALLER].size)
+            number = _value(self.cache.row(file, self._place), &file.column[<int>CALLER].size)
         else:
-            number = self._cache.number(file, file.caller_numbers, self._place, file.caller_numbers.size // file.count)
+            number = self.cache.number(file, file.caller_numbers, self._place, file.caller_numbers.size // file.count)
         cdef bytes name = file.callers.get(number)
         if name is None:
-            name = self._cache.piece(file, file.column[<int>CALLER].texts, self._cache.text(file, CALLER, number))
+            name = self.cache.piece(file, file.column[<int>CALLER].texts, self.cache.text(file, CALLER, number))
             file.callers[number] = name
         return self._text.put(name, len(name))
 

@@ -5,7 +5,6 @@ This module and what it imports must work without the server's libraries.
 
 from collections.abc import Callable
 from operator import attrgetter
-from types import GeneratorType
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
@@ -32,11 +31,11 @@ class QuickReplies(Protocol):
 
     def accounts(self, ids: list[str]) -> object: ...
 
-    def transfers(self, ids: list[str], prefix: str) -> object: ...
+    def transfers(self, ids: list[str], prefix: str) -> Slices[object]: ...
 
-    def balance_at(self, account_id: str, time: int) -> object: ...
+    def balance_at(self, account_id: str, time: int) -> Slices[object]: ...
 
-    def account_page(self, query: AccountQuery, *, with_balances: bool) -> object: ...
+    def account_page(self, query: AccountQuery, *, with_balances: bool) -> Slices[object]: ...
 
 
 class QueryContext(Struct, frozen=True):
@@ -88,26 +87,25 @@ def _accounts(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest)
     return (at.quick and at.quick.accounts(request.ids)) or _lookup(ledger, at, request).accounts()
 
 
-def _transfers(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> object:
-    return (at.quick and at.quick.transfers(request.ids, at.prefix)) or _lookup(ledger, at, request).transfers()
+def _transfers(ledger: Ledger, at: QueryContext, request: protocol.LookupRequest) -> Slices[object]:
+    found = at.quick and (yield from at.quick.transfers(request.ids, at.prefix))
+    return found or (yield from _lookup(ledger, at, request).transfers())
 
 
-def _balance_at(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> object:
-    found = at.quick and at.quick.balance_at(request.account_id, request.time)
-    return found or ledger.queries.balance_at(request.account_id, request.time)
+def _balance_at(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
+    found = at.quick and (yield from at.quick.balance_at(request.account_id, request.time))
+    return found or (yield from ledger.queries.balance_at(request.account_id, request.time))
 
 
 def _balance_with_currency(ledger: Ledger, at: QueryContext, request: protocol.BalanceAt) -> Slices[object]:
-    found = _balance_at(ledger, at, request)
-    if isinstance(found, GeneratorType):
-        found = yield from found
+    found = yield from _balance_at(ledger, at, request)
     return None if found is None else (found, ledger.queries.currency_of(request.account_id))
 
 
 def _account_page(*, with_balances: bool) -> QueryFunction:
-    def answer(ledger: Ledger, at: QueryContext, request: protocol.HistoryRequest) -> object:
-        found = at.quick and at.quick.account_page(request.query, with_balances=with_balances)
-        return found or ledger.queries.account_reply(request.query, with_balances=with_balances)
+    def answer(ledger: Ledger, at: QueryContext, request: protocol.HistoryRequest) -> Slices[object]:
+        found = at.quick and (yield from at.quick.account_page(request.query, with_balances=with_balances))
+        return found or (yield from ledger.queries.account_reply(request.query, with_balances=with_balances))
 
     return answer
 

@@ -9,20 +9,23 @@ clock measures that age, so time spent suspended counts too.
 
 Queries run in short slices, and callers take turns. Between slices the event loop handles messages, heartbeats and
 payments (payment_priority.py). The queries of a connection run in order, except that one with long work steps aside
-(`LongWork`). An exception in a query fails only that query.
+(`LongWork`). While one waits for pages, the disk also fetches those of the next ones (`PageWait`). An exception in a
+query fails only that query.
 """
 
 import asyncio
 import logging
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import HistoryMissingError, RaftError, StorageError
 from raftpay.lease_clock import LeaseClock
-from raftpay.ledger.slices import DiskJob, LongWork, RunJob
+from raftpay.ledger.slices import DiskJob, LongWork, PageWait, RunJob
 from raftpay.log import log_line
 from raftpay.server.payment_priority import SLICE_S, PaymentPriority
 from raftpay.server.rpc.calls import OVERLOADED, QUERY_LACKS_HISTORY, UNAVAILABLE, Call, CallerConnection, RefusalSender
@@ -35,8 +38,18 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftpay.node")
 
-# A queued query: (its call, the iterator that computes the answer, whether it may load over LIGHT_ROWS_MAX rows).
-PendingQuery = tuple[Call, Iterator[DiskJob | None], bool]
+
+@dataclass(slots=True)
+class PendingQuery:
+    """A query that is not answered yet. Iterating over `steps` computes its answer."""
+
+    call: Call
+    steps: Iterator[DiskJob | None]
+    # Whether it may load more than LIGHT_ROWS_MAX rows.
+    is_heavy: bool = False
+    # Its arguments for `PageWait.add`, or None if it has no pages to fetch in advance.
+    wanted: object = None
+
 
 _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
@@ -46,6 +59,8 @@ HEAVY_MAX: Final = 4
 # _SHORT_BYTES_MAX is exempt from that limit.
 _LONGEST_MAX: Final = 4
 _SHORT_BYTES_MAX: Final = 1024
+# This many queries of a connection can share a wait for pages.
+_SHARING_MAX: Final = 64
 _DONE: Final = object()
 
 
@@ -89,22 +104,22 @@ class QueryScheduler:
     def add(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
         """Queue a query. `steps` computes its answer, and is advanced whenever the call's connection has its turn."""
         self.update_counts(call, 1)
-        self.add_counted([(call, steps, is_heavy)])
+        self.add_counted([PendingQuery(call, steps, is_heavy)])
 
     def add_counted(self, queries: list[PendingQuery]) -> None:
         """Queue queries that `update_counts` has already counted."""
         for query in queries:
-            if (queue := self._queues.get(query[0].connection)) is not None:
+            if (queue := self._queues.get(query.call.connection)) is not None:
                 queue.append(query)
             else:
-                self._queues[query[0].connection] = deque((query,))
+                self._queues[query.call.connection] = deque((query,))
                 self._start(query)
 
     def _start(self, query: PendingQuery) -> None:
-        call, _, is_heavy = query
-        if is_heavy:
+        call = query.call
+        if query.is_heavy:
             self._heavy[call.caller.name].append(call.connection)
-        if not is_heavy or len(self._heavy[call.caller.name]) <= HEAVY_MAX:
+        if not query.is_heavy or len(self._heavy[call.caller.name]) <= HEAVY_MAX:
             self._make_ready(call.caller.name, call.connection)
 
     def _make_ready(self, name: str, connection: CallerConnection) -> None:
@@ -116,10 +131,10 @@ class QueryScheduler:
 
     def close(self) -> None:
         for queue in (*self._queues.values(), *self._long.values()):
-            for call, _, _ in queue:
-                self.update_counts(call, -1)
-                if call.is_open:
-                    call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
+            for query in queue:
+                self.update_counts(query.call, -1)
+                if query.call.is_open:
+                    query.call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         for table in (self._queues, self._long, self._ready, self._heavy):
             table.clear()
 
@@ -138,7 +153,7 @@ class QueryScheduler:
             step = self._run_step(queue[0])
             # While nobody else waits for a turn, go straight on from one light query of the connection to its next.
             while step is _DONE and not self._ready and _are_light(queue, name) and self._now_s() < end:
-                self.update_counts(queue.popleft()[0], -1)
+                self.update_counts(queue.popleft().call, -1)
                 step = self._run_step(queue[0])
             if step is _DONE:
                 self._finish(queue)
@@ -146,6 +161,8 @@ class QueryScheduler:
                 self._set_aside(step, queue[0])
                 self._finish(queue)
             elif isinstance(step, DiskJob):
+                if isinstance(step, PageWait):
+                    self._share(step, queue, end)
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
                 self._make_ready(name, connection)
@@ -162,10 +179,18 @@ class QueryScheduler:
             else:
                 self._loop.call_soon(self._answer_some)
 
+    def _share(self, wait: PageWait, queue: deque[PendingQuery], end_s: float) -> None:
+        for query in islice(queue, 1, _SHARING_MAX):
+            if self._now_s() >= end_s:
+                return
+            if query.wanted is not None and not wait.add(query.wanted):
+                query.wanted = None
+
     def _finish(self, queue: deque[PendingQuery]) -> None:
-        call, _, is_heavy = queue.popleft()
+        query = queue.popleft()
+        call = query.call
         self.update_counts(call, -1)
-        if is_heavy:
+        if query.is_heavy:
             (heavy := self._heavy[call.caller.name]).remove(call.connection)
             if len(heavy) >= HEAVY_MAX:
                 self._make_ready(call.caller.name, heavy[HEAVY_MAX - 1])
@@ -176,7 +201,7 @@ class QueryScheduler:
 
     def _set_aside(self, work: LongWork, query: PendingQuery) -> None:
         self._long[work].append(query)
-        self.update_counts(query[0], 1)
+        self.update_counts(query.call, 1)
         self.interruption_count += 1
         if len(self._long[work]) == 1:
             self._loop.call_soon(self._run_long, work)
@@ -192,7 +217,7 @@ class QueryScheduler:
                 return
             if step is _DONE or step not in (None, work):
                 query = queue.popleft()
-                self.update_counts(query[0], -1)
+                self.update_counts(query.call, -1)
                 if isinstance(step, LongWork):
                     self._set_aside(step, query)
             if queue and self._now_s() >= end:
@@ -203,9 +228,9 @@ class QueryScheduler:
     def _run_step(self, query: PendingQuery) -> object:
         """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
         try:
-            return next(query[1], _DONE)
+            return next(query.steps, _DONE)
         except Exception as error:  # noqa: BLE001  an error must fail only this query
-            self._fail_query(query[0], error)
+            self._fail_query(query.call, error)
             return _DONE
 
     def _fail_query(self, call: Call, error: Exception) -> None:
@@ -225,7 +250,7 @@ class QueryScheduler:
 
 def _are_light(queue: deque[PendingQuery], name: str) -> bool:
     """Return whether the first two queries of a connection are light, and the second is still of the caller `name`."""
-    return len(queue) > 1 and not queue[0][2] and not queue[1][2] and queue[1][0].caller.name == name
+    return len(queue) > 1 and not queue[0].is_heavy and not queue[1].is_heavy and queue[1].call.caller.name == name
 
 
 class LinearizableReads:
@@ -277,34 +302,44 @@ class LinearizableReads:
         ahead: Iterator[DiskJob | None] | None = None,
         *,
         is_heavy: bool = False,
+        wanted: object = None,
     ) -> None:
         """Run `steps` to answer the call, once this node has applied every write acknowledged before the call.
 
         `ahead` prefetches data for `steps` and must not raise. It runs during the wait if no other read is active.
-        `is_heavy` says that the query can hold more than LIGHT_ROWS_MAX rows.
+        `is_heavy` and `wanted` are explained at PendingQuery.
         """
         if self._has_room(call):
-            self._waiting.append((call, steps, is_heavy))
+            self._waiting.append(PendingQuery(call, steps, is_heavy, wanted))
             self._scheduler.update_counts(call, 1)
             if self._round is None:
                 self._start_round()
                 if ahead is not None and self._scheduler.count == 1:
                     self._scheduler.add(call, ahead)
 
-    def submit_local(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
+    def submit_local(
+        self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False, wanted: object = None
+    ) -> None:
         """Run `steps` to answer the call from this node's current state, which may be stale."""
         if self._has_room(call):
-            self._scheduler.add(call, steps, is_heavy=is_heavy)
+            self._scheduler.update_counts(call, 1)
+            self._scheduler.add_counted([PendingQuery(call, steps, is_heavy, wanted)])
 
     def submit_recent(
-        self, call: Call, steps: Iterator[DiskJob | None], *, age_max_s: float, is_heavy: bool = False
+        self,
+        call: Call,
+        steps: Iterator[DiskJob | None],
+        *,
+        age_max_s: float,
+        is_heavy: bool = False,
+        wanted: object = None,
     ) -> None:
         """Answer at once if this node's state is at most `age_max_s` old. Otherwise wait for a read barrier."""
         age_s = self._now_s() - self._confirmed_s
         if age_s > age_max_s:
-            self.submit(call, steps, is_heavy=is_heavy)
+            self.submit(call, steps, is_heavy=is_heavy, wanted=wanted)
             return
-        self.submit_local(call, steps, is_heavy=is_heavy)
+        self.submit_local(call, steps, is_heavy=is_heavy, wanted=wanted)
         # Confirm the state again before it gets too old, so that a steady stream of these reads never has to wait.
         if age_s > age_max_s / 2 and self._round is None:
             self._start_round()
@@ -363,6 +398,6 @@ class LinearizableReads:
 
     def _given_up(self, queries: list[PendingQuery]) -> list[Call]:
         """Stop counting these queries as unanswered, and return their calls."""
-        for call, _, _ in queries:
-            self._scheduler.update_counts(call, -1)
-        return [call for call, _, _ in queries]
+        for query in queries:
+            self._scheduler.update_counts(query.call, -1)
+        return [query.call for query in queries]
