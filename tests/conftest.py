@@ -4,7 +4,7 @@ import gc
 import os
 import signal
 from asyncio.selector_events import BaseSelectorEventLoop
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -38,6 +38,11 @@ def pytest_xdist_auto_num_workers() -> int:
     return (os.cpu_count() or 2) * 3 // 2
 
 
+def pytest_collection() -> None:
+    """Nearly all that the collection creates stays alive."""
+    gc.set_threshold(1_000_000)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The modules that share a cluster run last, because even an idle one takes processor time from the others."""
     sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
@@ -51,8 +56,16 @@ def pytest_collection_finish() -> None:
     gc.set_threshold(20_000, 3, 3)
 
 
-@pytest.fixture(autouse=True)
-def _local_s3_clients() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_report_to_serializable(report: pytest.TestReport) -> Generator[None, dict, dict]:
+    """A worker sends three reports for each test. Much of each is keywords, which nobody reads of one that passed."""
+    serialized = yield
+    if report.passed and "keywords" in serialized:
+        serialized["keywords"] = {}
+    return serialized
+
+
+def pytest_runtest_setup() -> None:
     """Whatever an earlier test has left in the environment."""
     keep_s3_clients_local(os.environ)
 

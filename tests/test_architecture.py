@@ -4,6 +4,7 @@ The layers are those of docs/internals/architecture.md.
 """
 
 import ast
+import gc
 import subprocess
 import sys
 from collections import defaultdict
@@ -142,11 +143,17 @@ def read_module(package: str, folder: Path, path: Path) -> Module:
 
 @pytest.fixture(scope="module")
 def modules() -> dict[str, Module]:
-    found = [
-        read_module(package, folder, path)
-        for package, folder in PACKAGES.items()
-        for path in sorted(folder.rglob("*.py"))
-    ]
+    # The garbage collector would walk the growing syntax trees again and again.
+    gc.disable()
+    try:
+        found = [
+            read_module(package, folder, path)
+            for package, folder in PACKAGES.items()
+            for path in sorted(folder.rglob("*.py"))
+        ]
+        gc.freeze()
+    finally:
+        gc.enable()
     return {module.name: module for module in found}
 
 

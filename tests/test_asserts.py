@@ -26,7 +26,7 @@ print(__debug__, all(list(played((step.payload for step in run), new_ledger())) 
 def asserts_in(path):
     """Yield each assert of a source file. One in Cython must fit on a line, and is parsed without its casts."""
     text = path.read_text()
-    if "assert" not in text:
+    if not re.search(r"\bassert\b", text):
         return
     if path.suffix != ".py":
         text = re.sub(r"<\w+( \*)?>|&(?=\w)", "", "\n".join(re.findall(r"^ *(assert\b.*)", text, re.MULTILINE)))

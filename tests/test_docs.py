@@ -14,6 +14,7 @@ import sys
 import textwrap
 import tomllib
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -113,6 +114,7 @@ def blocks(page: Path, *languages: str) -> list[str]:
     return [textwrap.dedent(text) for language, text in BLOCK.findall(page.read_text()) if language in languages]
 
 
+@cache
 def prose(page: Path) -> str:
     return BLOCK.sub("", page.read_text())
 
@@ -121,6 +123,7 @@ def inline_code(page: Path) -> list[str]:
     return [" ".join(code.replace("\\|", "|").split()) for code in re.findall(r"`([^`]+)`", prose(page))]
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """As GitHub makes them of the headings, and those that are written out."""
     written = set(re.findall(r'<a id="([\w-]+)">', prose(page)))

@@ -22,7 +22,7 @@ def test_costliest_wins(server, outside_programs): ...
 @pytest.mark.fast
 def test_example(server): subprocess.run(["true"])
 
-@pytest.mark.parametrize("seed", [0, 2])
+@pytest.mark.parametrize("seed", [0, 1])
 def test_search(seed): ...
 """
 
@@ -31,7 +31,7 @@ def test_search(seed): ...
     ("tier", "expected"),
     [
         ("fast", {"plain": "PASSED", "undeclared": "FAILED", "example": "PASSED", "search[0]": "PASSED"}),
-        ("medium", {"indirect": "PASSED", "search[2]": "PASSED"}),
+        ("medium", {"indirect": "PASSED", "search[1]": "PASSED"}),
         ("long", {"costliest_wins": "PASSED"}),
     ],
 )

@@ -26,7 +26,7 @@ TIER_OF_FIXTURE = {
     "full_drill": "long",
 }
 # Of a test with the parameter `seed`.
-FAST_SEEDS = (0, 1)
+FAST_SEED = 0
 # The module, class and method by which each costly thing is started, and the fixture that allows it.
 GUARDED = (
     ("subprocess", "Popen", "_execute_child", "processes"),
@@ -103,7 +103,7 @@ def pytest_collection_modifyitems(config, items):
 
 def tier_by_fixtures(item):
     is_search = getattr(item.obj, "is_hypothesis_test", False)
-    is_further_seed = hasattr(item, "callspec") and item.callspec.params.get("seed", 0) not in FAST_SEEDS
+    is_further_seed = hasattr(item, "callspec") and item.callspec.params.get("seed", FAST_SEED) != FAST_SEED
     least = "medium" if is_search or is_further_seed else "fast"
     return max([least, *(TIER_OF_FIXTURE.get(name, least) for name in item.fixturenames)], key=TIERS.index)
 

@@ -32,7 +32,7 @@ def payloads_of(plan):
         yield requests.build_command(START + step * DAY, [requests.with_caller(check(msgpack.encode(events)), "shop")])
 
 
-@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.parametrize("plan", [PLANS[0], pytest.param(PLANS[1], marks=pytest.mark.medium)])
 def test_sql_and_an_export_have_every_account_and_transfer_once(plan, tmp_path, monkeypatch):
     monkeypatch.setattr(ledgers, "payloads", lambda _: payloads_of(plan))
     last, out = len(plan) + 1, tmp_path / "out"

@@ -203,8 +203,9 @@ def test_a_folder_is_read_at_most_twice_for_a_listing_of_any_length(
 ) -> None:
     (tmp_path / "history").mkdir()
     names = [f"{number:04d}" for number in range(3500)]
+    (tmp_path / "empty").touch()
     for name in names:
-        (tmp_path / "history" / name).touch()
+        os.link(tmp_path / "empty", tmp_path / "history" / name)
     scans, scandir = list[str](), os.scandir
     monkeypatch.setattr(os, "scandir", lambda path: scans.append(path) or scandir(path))
 

@@ -31,7 +31,7 @@ def test_a_long_column_is_copied_and_measured_exactly():
 
 
 @pytest.mark.skipif(not native.IS_COMPILED, reason="tracing the Python versions takes minutes")
-@pytest.mark.parametrize("distinct", [1, 2])
+@pytest.mark.parametrize("distinct", [pytest.param(1, marks=pytest.mark.medium), 2])
 @pytest.mark.parametrize("is_row_major", [False, True])
 def test_sealing_takes_about_three_times_the_size_of_the_metadata(tmp_path, distinct, is_row_major):
     rows = 2000

@@ -142,7 +142,7 @@ def test_every_query_is_answered_as_from_a_list(seed: int, segments: int, rows_m
     check_accounts(pair)
 
 
-@pytest.mark.parametrize(("seed", "mask"), [(1, 2**64 - 1), (2, 2**64 - 1), (3, 2**63 + 63)])
+@pytest.mark.parametrize(("seed", "mask"), [(0, 2**64 - 1), (2, 2**64 - 1), (3, 2**63 + 63)])
 def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatch, seed, mask):
     of = KeyHasher.of
     monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))

@@ -144,11 +144,16 @@ def read_file(path: Path) -> Iterator[Scenario]:
 def read_row(place: str, when: str, step: str, expected: str) -> Iterator[Row]:
     repeat = re.search(r"\{(\d+)\.\.(\d+)\}", step)
     if repeat is None:
-        yield Row(place, when, tuple(shlex.split(step)), expected)
+        yield Row(place, when, words_of(step), expected)
         return
     for i in range(int(repeat[1]), int(repeat[2]) + 1):
         one = step.replace(repeat[0], str(i))
-        yield Row(place, when if i == int(repeat[1]) else "+", tuple(shlex.split(one)), expected)
+        yield Row(place, when if i == int(repeat[1]) else "+", words_of(one), expected)
+
+
+def words_of(step: str) -> tuple[str, ...]:
+    is_plain = step.isascii() and not re.search(r"""['"\\]""", step)
+    return tuple(step.split() if is_plain else shlex.split(step))
 
 
 def read_text(text: str) -> str:

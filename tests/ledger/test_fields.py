@@ -11,11 +11,9 @@ from raftpay.ledger.fields import is_currency, is_id
 DEFINITION = re.compile(r"[\x21-\x7e]{1,64}")
 
 
-@pytest.mark.parametrize(
-    "character", [chr(code) for code in range(0x100)], ids=lambda character: f"{ord(character):#x}"
-)
-def test_exactly_the_printable_ascii_characters_without_space_make_an_id(character: str) -> None:
-    assert is_id(f"a{character}") == is_id(character) == (0x21 <= ord(character) <= 0x7E)
+def test_exactly_the_printable_ascii_characters_without_space_make_an_id() -> None:
+    for character in map(chr, range(0x100)):
+        assert is_id(f"a{character}") == is_id(character) == (0x21 <= ord(character) <= 0x7E), hex(ord(character))
 
 
 @given(st.text(max_size=70) | st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7F), max_size=70))

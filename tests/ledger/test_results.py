@@ -107,21 +107,21 @@ def test_created_exists_and_done_and_no_others_are_ok() -> None:
     assert [full_name(result) for result in ALL if result.is_ok] == ok
 
 
-@pytest.mark.parametrize("result", ALL, ids=full_name)
-def test_each_result_has_a_sentence_that_says_what_to_do(result: Result) -> None:
-    sentence = result.sentence
+def test_each_result_has_a_sentence_that_says_what_to_do() -> None:
+    for result in ALL:
+        name = full_name(result)
+        assert isinstance(result.result_class, ResultClass), name
+        assert re.fullmatch(r"[A-Z].{20,}\.", result.sentence), f"{name}: a whole sentence"
+        assert "  " not in result.sentence, name
+        assert len(result.sentence) <= 160, f"{name}: one sentence, not a page"
 
-    assert isinstance(result.result_class, ResultClass)
-    assert re.fullmatch(r"[A-Z].{20,}\.", sentence), "a whole sentence"
-    assert "  " not in sentence
-    assert len(sentence) <= 160, "one sentence, not a page"
 
-
-@pytest.mark.parametrize("result", ALL, ids=full_name)
-def test_a_reason_code_is_one_of_iso_20022_or_absent(result: Result) -> None:
-    assert result.iso_reason in {None, "NOOR", "ARDT", "RF01", *STATUS_REASONS}
-    assert result.iso_status_reason == (result.iso_reason if result.iso_reason in STATUS_REASONS else None)
-    assert result.iso_reason is None or result.wire_name not in ("created", "exists", "done")
+def test_a_reason_code_is_one_of_iso_20022_or_absent() -> None:
+    for result in ALL:
+        name = full_name(result)
+        assert result.iso_reason in {None, "NOOR", "ARDT", "RF01", *STATUS_REASONS}, name
+        assert result.iso_status_reason == (result.iso_reason if result.iso_reason in STATUS_REASONS else None), name
+        assert result.iso_reason is None or result.wire_name not in ("created", "exists", "done"), name
 
 
 @pytest.mark.parametrize(("name", "reason"), ISO_REASONS.items())

@@ -3,6 +3,7 @@
 # ruff: noqa: RUF001 - these are the characters that such files have
 
 import io
+import zipfile
 from dataclasses import dataclass
 
 import xlsxwriter
@@ -65,6 +66,14 @@ def workbook(*sheets):
             for place, row in enumerate(rows):
                 sheet.write_row(place, 0, row)
     return data.getvalue()
+
+
+def edited(data, old, new):
+    result = io.BytesIO()
+    with zipfile.ZipFile(io.BytesIO(data)) as before, zipfile.ZipFile(result, "w") as after:
+        for name in before.namelist():
+            after.writestr(name, before.read(name).replace(old, new))
+    return result.getvalue()
 
 
 def save(dice):

@@ -28,7 +28,7 @@ from raftpay.ledger import (
 from raftpay.payments import Layout, Noun, PayOptions, check_file
 from raftpay.payments.formats.cell_display import ERROR, formatted
 from raftpay.payments.formats.workbook_styles import read_displays
-from tests.payments.dialects import workbook
+from tests.payments.dialects import edited, workbook
 from tests.payments.file_reader import events, read
 from tests.payments.formats.test_table_dialects import CELLS, FIRM, HEADER, payments
 
@@ -77,14 +77,6 @@ def test_a_workbook_is_read_as_it_is_shown(processes, kind, tmp_path):
         "hidden columns read: 'code'",
         "sheets not read: 'Old' (hidden)",
     ]
-
-
-def edited(data, old, new):
-    result = io.BytesIO()
-    with zipfile.ZipFile(io.BytesIO(data)) as before, zipfile.ZipFile(result, "w") as after:
-        for name in before.namelist():
-            after.writestr(name, before.read(name).replace(old, new))
-    return result.getvalue()
 
 
 TWO = workbook([CELLS, ["a", "b", 77, "EUR"], ["a", "c", 88, "EUR"]])

@@ -130,12 +130,9 @@ def test_a_layout_is_read(data, layout, payment):
 
 
 def corners():
-    data = io.BytesIO()
-    with xlsxwriter.Workbook(data, {"in_memory": True}) as book:
-        sheet = book.add_worksheet()
-        sheet.write("A1", 1)
-        sheet.write("XFD1048576", 1)
-    return data.getvalue()
+    """Cells in A1 and XFD1048576. xlsxwriter would walk all rows between them."""
+    near = dialects.workbook([[1], [None, 1]])
+    return dialects.edited(dialects.edited(near, b'B2"', b'XFD1048576"'), b'<row r="2"', b'<row r="1048576"')
 
 
 def declaring_a_gigabyte():
