@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from raftpay.client import Client
 from raftpay.ledger import AccountRecord, CreateTransferResult, TransferRecord
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION, Command, CreateAccounts, CreateTransfers
@@ -27,7 +28,7 @@ from raftpay.protocol import LookupRequest, Operations
 from raftpay.raft.log import REGULAR
 from raftpay.wire.rpc import encode_response
 from raftpay_lab.drills.callers import BANK, WALLET, PaymentCall, ReadCall, Told, wallet_transfer
-from raftpay_lab.drills.verification import DrillFinding, NodeReader
+from raftpay_lab.drills.verification import DrillFinding
 from raftpay_lab.sim.checks.invariants import CommittedEntry
 from raftpay_lab.sim.checks.linearizability import Attempt, RecordedQuery, RequestHistory
 from raftpay_lab.sim.trace import SimTrace, ViolationError
@@ -44,6 +45,8 @@ CALL_KINDS: Final = {
     "http_reads": "over HTTP",
     "follower_reads": "from a follower",
 }
+_ASKED_AT_A_TIME: Final = 2_000
+_DEADLINE_S: Final = 60.0
 # The replay opens the wallet at this time, before any real payment.
 _OPENED_AT: Final = 2
 _EMPTY_WALLET: Final = AccountRecord(WALLET.id, WALLET.currency, 0, "", WALLET.flags, 0, "open", _OPENED_AT, 0, 0, 0, 0)
@@ -57,11 +60,14 @@ class HistoryVerdict:
     counts: dict[str, int]
 
 
-def verify_history(calls: Sequence[PaymentCall | ReadCall], address: str) -> HistoryVerdict:
-    """Check these calls against the ledger of the node at `address`. Raises NotCommitted if it does not answer."""
+def verify_history(calls: Sequence[PaymentCall | ReadCall], addresses: Sequence[str]) -> HistoryVerdict:
+    """Check these calls against the ledger of the nodes at `addresses`. Raises NotCommitted if none answers."""
     ids = [call.id for call in calls if isinstance(call, PaymentCall)]
-    records = NodeReader(address, read="linearizable").transfers(ids)
-    return check_history(calls, [record for record in records if record is not None])
+    records: list[TransferRecord] = []
+    with Client(addresses, deadline_s=_DEADLINE_S) as client:
+        for first in range(0, len(ids), _ASKED_AT_A_TIME):
+            records += filter(None, client.lookup_transfers(ids[first : first + _ASKED_AT_A_TIME]))
+    return check_history(calls, records)
 
 
 def check_history(calls: Sequence[PaymentCall | ReadCall], records: Sequence[TransferRecord]) -> HistoryVerdict:

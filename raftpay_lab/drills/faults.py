@@ -288,7 +288,7 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
                 cluster.wait_answer(name)
             say(f"{payers.sent:,} payments answered; looking for each of them on every node")
             verdict = verify_ledger(nodes_of(cluster), payers)
-            history = verify_history(callers.calls(), cluster.addresses[0])
+            history = verify_history(callers.calls(), cluster.addresses)
             drill_log.findings += [*verdict.findings, history.finding]
             drill_log.checked_calls = history.counts
             if "all-full" in options.kinds:

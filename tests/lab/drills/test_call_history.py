@@ -141,7 +141,7 @@ def test_a_follower_that_reads_without_its_read_index_is_caught(full_drill, tmp_
             cluster.wait(has_read_less_than_before, TIMEOUT_S, "no read was stale", pause_s=0.2)
             callers.finish()
         cluster.heal()
-        finding = verify_history(callers.calls(), cluster.address(cluster.wait_leader(timeout_s=TIMEOUT_S))).finding
+        finding = verify_history(callers.calls(), cluster.addresses).finding
         cluster.kill_all()
 
     assert not finding.is_good
@@ -163,7 +163,7 @@ def test_a_gateway_that_answers_an_unknown_outcome_as_refused_is_caught(full_dri
             for name in cluster.names:
                 cluster.cure(name)
             callers.finish()
-        finding = verify_history(callers.calls(), cluster.address(cluster.wait_leader(timeout_s=TIMEOUT_S))).finding
+        finding = verify_history(callers.calls(), cluster.addresses).finding
         cluster.kill_all()
 
     assert not finding.is_good
