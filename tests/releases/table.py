@@ -1,13 +1,15 @@
 """The releases that the present code keeps its promises to, and how to run their real code.
 
-Their source is kept in sources/, so that the tests need no git history. It runs on the pure-Python ledger, with the
-libraries of the present environment. To add a release, add a row to RELEASES and run
+Their source is kept in sources/, so that the tests need no git history. It runs with the libraries of the present
+environment, and on the pure-Python ledger unless it comes from `compile_once`. To add a release, add a row to RELEASES
+and run
 
-    git archive COMMIT raftpay raftpay_lab cli | xz -9e > tests/releases/sources/COMMIT.tar.xz
+    git archive COMMIT raftpay raftpay_lab cli hatch_build.py | xz -9e > tests/releases/sources/COMMIT.tar.xz
 
 Then record its pickles, as tests/record_pickles.py says.
 """
 
+import fcntl
 import json
 import os
 import subprocess
@@ -122,6 +124,20 @@ def unpack(release: Release, folder: Path) -> Code:
     with tarfile.open(HERE / "sources" / f"{release.commit}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
+    return Code(folder)
+
+
+def compile_once(release: Release) -> Code:
+    """Return the release with its compiled ledger, if there is a compiler. It is kept in the virtual environment."""
+    folder = Path(sys.prefix, "releases", release.commit)
+    folder.mkdir(parents=True, exist_ok=True)
+    script = folder / "hatch_build.py"
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "unpacked").exists():
+            unpack(release, folder)
+            (folder / "unpacked").touch()
+        subprocess.run([sys.executable, script], check=True)
     return Code(folder)
 
 

@@ -63,6 +63,10 @@ def must(*lines: str) -> list:
     return documents
 
 
+def is_compiled() -> bool:
+    return bool(importlib.import_module("raftpay.native").IS_COMPILED)
+
+
 def open_accounts() -> None:
     limited = Account("limited", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=5)
     plain = [Account(name, "EUR", code=7, reference="ü") for name in ("bank", "shop", "bulk", "till", "staff", "cold")]
