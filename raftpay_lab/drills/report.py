@@ -104,6 +104,49 @@ class GrayCase(Struct, frozen=True, kw_only=True):
         return f"{self.kind} on the {self.role}"
 
 
+class ZoneCase(Struct, frozen=True, kw_only=True):
+    """The measurements for one fault of one site in `raftpay drill zones`."""
+
+    zone: str
+    kind: str
+    is_store_away: bool
+    lasted: TimeSpan
+    # The RTO: the longest time for which a payment of each caller waited for its acknowledgement.
+    python_wait_s: float
+    http_wait_s: float
+    # The p50 latency of the Python caller in the second half of the fault.
+    during_ms: float | None
+    # The longest wait of either caller while the site, and the leadership with it, came back.
+    return_wait_s: float
+    # The RPO: how many acknowledged payments were lost, and how old the oldest was. None if that was not checked.
+    lost: int | None = None
+    lost_age_s: float | None = None
+
+
+class DistanceCost(Struct, frozen=True, kw_only=True):
+    """The speed of the healthy cluster in `raftpay drill zones`, with delayed links and without."""
+
+    # The p50 latency of one payment at a time.
+    single_ms: float
+    undelayed_single_ms: float
+    # The payments per second of this many callers on one client.
+    callers: int
+    callers_per_s: float
+    undelayed_callers_per_s: float
+    # By how much the median message was delayed for longer than it should have been.
+    link_error_ms: float
+
+
+class WebhookCounts(Struct, frozen=True, kw_only=True):
+    """Counts the payments that a webhook receiver was told of."""
+
+    received: int
+    lost: int
+    # A doubled payment came in two events. A repeated one came twice in the same event, whose id tells the receiver so.
+    doubled: int
+    repeated: int
+
+
 class DrillReport(Struct, frozen=True, kw_only=True):
     """The complete report of a drill, as it is written to report.json.
 
@@ -127,6 +170,10 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     recovery: RecoveryTimes | None = None
     strikes: list[InjectedFault] = []
     cases: list[GrayCase] = []
+    # Only `raftpay drill zones` fills these three.
+    zone_cases: list[ZoneCase] = []
+    distance: DistanceCost | None = None
+    webhooks: WebhookCounts | None = None
     # The p50 latency of each second, or None for a second without answers. Only the gray-failure drill fills this.
     p50_ms: list[float | None] = []
     acknowledged: int
@@ -137,6 +184,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     # How long before the disaster the oldest lost payment was acknowledged, or 0 if none was lost.
     lost_age_s: float = 0.0
     # The time without an acknowledged payment: around the disaster if there was exactly one, else the longest gap.
+    # With `zone_cases`, it is the longest wait of any caller.
     outage_s: float
     marks: list[ChartMark]
     bands: list[Band]
@@ -180,6 +228,9 @@ class DrillLog:
     strikes: list[InjectedFault] = field(default_factory=list)
     # The cases of `raftpay drill gray`. Their times count from the first entry of `acks`, not by the monotonic clock.
     cases: list[GrayCase] = field(default_factory=list)
+    zone_cases: list[ZoneCase] = field(default_factory=list)
+    distance: DistanceCost | None = None
+    webhooks: WebhookCounts | None = None
     acks: list[Ack] = field(default_factory=list)
     findings: list[DrillFinding] = field(default_factory=list)
     at_risk: PaymentSums = field(default_factory=lambda: PaymentSums(0, {}))
@@ -229,7 +280,12 @@ def conclude(drill_log: DrillLog) -> DrillReport:
         InjectedFault(one.kind, one.node, TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
         for one in drill_log.strikes
     ]
-    bands += _fault_bands([*strikes, *drill_log.cases])
+    zone_cases = [
+        replace(one, lasted=TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero))
+        for one in drill_log.zone_cases
+    ]
+    waits_s = [max(one.python_wait_s, one.http_wait_s, one.return_wait_s) for one in zone_cases]
+    bands += _fault_bands([*strikes, *drill_log.cases, *zone_cases])
     end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
     return DrillReport(
         drill=drill_log.drill,
@@ -244,12 +300,15 @@ def conclude(drill_log: DrillLog) -> DrillReport:
         recovery=recovery,
         strikes=strikes,
         cases=drill_log.cases,
+        zone_cases=zone_cases,
+        distance=drill_log.distance,
+        webhooks=drill_log.webhooks,
         p50_ms=p50_by_second(acks) if drill_log.cases else [],
         acknowledged=sum(ack.payments for ack in acks),
         at_risk=drill_log.at_risk,
         lost=drill_log.lost,
         lost_age_s=drill_log.lost_age_s,
-        outage_s=_outage_s(acks, marks),
+        outage_s=max(waits_s) if waits_s else _outage_s(acks, marks),
         marks=marks + _event_marks(events, end_s),
         bands=bands,
         payments=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
@@ -271,7 +330,7 @@ def _event_marks(events: Sequence[ClusterEvent], end_s: float) -> list[ChartMark
     return marks + elected if len(marks + elected) <= LABELS_MAX else marks
 
 
-def _fault_bands(faults: Sequence[InjectedFault | GrayCase]) -> list[Band]:
+def _fault_bands(faults: Sequence[InjectedFault | GrayCase | ZoneCase]) -> list[Band]:
     kinds = dict.fromkeys(one.kind for one in faults)
     return [Band(kind, [one.lasted for one in faults if one.kind == kind]) for kind in kinds]
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from importlib.resources import files
 from itertools import zip_longest
-from math import ceil
+from math import ceil, nan
 from string import Template
 from typing import Final
 
@@ -14,16 +14,18 @@ from raftpay.local.timeline import EVENT_HEADS, event_cells
 from raftpay_lab.charts.throughput_chart import render
 from raftpay_lab.charts.timeline import Series
 from raftpay_lab.drills.faults import KINDS
-from raftpay_lab.drills.report import DrillReport, GrayCase, PaymentSums
+from raftpay_lab.drills.report import DrillReport, GrayCase, PaymentSums, ZoneCase
 from raftpay_lab.drills.standards import answers, seconds
 from raftpay_lab.drills.system import CUTOFF, STRIKES
 from raftpay_lab.drills.verification import ALL_THERE
+from raftpay_lab.drills.zones import MAIN, ZONE_FAULTS
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",
     "gray": "Drill: a node is sick, but does not fail",
     "node": "Drill: a machine is lost",
     "site": "Drill: a whole zone is lost",
+    "zones": "Drill: each of three sites is lost in turn",
     "restore": "Drill: the ledger is restored from the backup",
     "quorum": "Drill: a majority of disks is lost",
     "switch": "Drill: payments move to the standby cluster",
@@ -40,6 +42,7 @@ _PHASES: Final = (
     ("redundant", "Full redundancy", "as many copies of the ledger as before"),
 )
 CASE_HEADS: Final = ("sickness", "of", "detected", "diagnosed", "new leader", "healed", "p50 before", "during", "after")
+ZONE_HEADS: Final = ("site", "fault", "store", "RPO", "RTO Python", "RTO HTTP", "p50 then", "wait at return")
 
 
 def render_page(report: DrillReport) -> str:
@@ -106,6 +109,47 @@ def case_row(case: GrayCase) -> list[str]:
     return [case.kind, case.role, detected, diagnosed, handed_over, "no harm" if case.healed_s == 0 else healed, *p50s]
 
 
+def zone_row(case: ZoneCase) -> list[str]:
+    """Return the table row for one fault of a site, with the columns of ZONE_HEADS."""
+    rpo = "unknown" if case.lost is None else seconds(case.lost_age_s or 0.0)
+    return [
+        case.zone,
+        case.kind,
+        "away" if case.is_store_away else "there",
+        f"{rpo}, {case.lost:,} lost" if case.lost else rpo,
+        seconds(case.python_wait_s),
+        seconds(case.http_wait_s),
+        "-" if case.during_ms is None else f"{case.during_ms:,.0f} ms",
+        seconds(case.return_wait_s),
+    ]
+
+
+def placement_summary(report: DrillReport) -> Iterator[tuple[str, str]]:
+    """Yield the table rows that sum up `raftpay drill zones`. Other drills have none."""
+    if (cost := report.distance) is not None:
+        more_ms = cost.single_ms - cost.undelayed_single_ms
+        share = cost.callers_per_s / (cost.undelayed_callers_per_s or nan)
+        singles = f"{cost.single_ms:.1f} against {cost.undelayed_single_ms:.1f} ms"
+        rates = f"{cost.callers_per_s:,.0f} against {cost.undelayed_callers_per_s:,.0f} a second"
+        yield "Single payment, p50", f"{more_ms:.1f} ms more than without delays ({singles})"
+        yield f"{cost.callers} callers", f"{share:.2f} of the rate without delays ({rates})"
+        yield "Error of the delays", f"a message came {cost.link_error_ms:.2f} ms late (p50)"
+    main = [case for case in report.zone_cases if case.zone == MAIN]
+    groups = {
+        "Main site silent, store away": [case for case in main if case.kind == "silence" and case.is_store_away],
+        "Main site, any fault": main,
+        "Near or far site, any fault": [case for case in report.zone_cases if case.zone != MAIN],
+    }
+    for name, cases in groups.items():
+        if cases:
+            python_s = max(case.python_wait_s for case in cases)
+            http_s = max(case.http_wait_s for case in cases)
+            yield name, f"longest wait {seconds(python_s)} in Python, {seconds(http_s)} over HTTP"
+    if (hooks := report.webhooks) is not None:
+        faults = f"{hooks.lost:,} lost, {hooks.doubled:,} doubled"
+        yield "Webhooks", f"{hooks.received:,} received, {faults}, {hooks.repeated:,} repeated with the same id"
+
+
 def outage(report: DrillReport | PastDrill) -> str:
     """Format the length of the outage, or return "unknown" if the drill failed before measuring it."""
     return seconds(report.outage_s) if report.is_good or report.outage_s else "unknown"
@@ -141,7 +185,7 @@ def _figures(report: DrillReport) -> Iterator[str]:
     if report.drill == "load":
         yield _figure(f"{sum(event.kind == 'elected' for event in report.events):,}", "leaders elected")
     elif recovery is None:
-        yield _figure(f"{len(report.strikes) + len(report.cases):,}", "faults under load")
+        yield _figure(f"{len(report.strikes) + len(report.cases) + len(report.zone_cases):,}", "faults under load")
     else:
         redundant_s = recovery.redundant_s
         yield _figure("-" if redundant_s is None else seconds(redundant_s), "until full redundancy")
@@ -162,7 +206,11 @@ def _picture(report: DrillReport) -> str:
         p50s = Series(1.0, [ceil(ms or 0) for ms in report.p50_ms] or [0])
         title, below = "How long a payment took (p50), as clients saw it", "below: while a node was sick"
         return render(p50s, [], None, title=title, subtitle=below, bands=report.bands, unit="milliseconds")
-    below = "below: how long each fault lasted" if report.strikes else "below: the time until each step"
+    below = (
+        "below: how long each fault lasted"
+        if report.strikes or report.zone_cases
+        else "below: the time until each step"
+    )
     return render(
         report.payments,
         report.marks,
@@ -199,6 +247,11 @@ def _tables(report: DrillReport) -> Iterator[str]:
     if report.cases:
         yield _table("Sick nodes", CASE_HEADS, map(case_row, report.cases), numbers=range(2, len(CASE_HEADS)))
         yield _table("Sicknesses", (), {case.kind: case.sickness for case in report.cases}.items())
+    if report.zone_cases:
+        yield _table("The placement", (), placement_summary(report))
+        rows = map(zone_row, report.zone_cases)
+        yield _table("Lost sites", ZONE_HEADS, rows, numbers=range(3, len(ZONE_HEADS)))
+        yield _table("Faults", (), {case.kind: ZONE_FAULTS[case.kind] for case in report.zone_cases}.items())
     yield _checks(report)
     if report.is_good:
         yield _table("What standards ask", ("standard", "asks", "this drill"), list(answers(report)))

@@ -14,7 +14,7 @@ _HOUR_S: Final = 3600.0
 # The longest recovery time (RTO) that the standard GB/T 20988 allows at level 5, in both of its editions.
 _LEVEL_5_S: Final = 2 * _HOUR_S
 # Only these drills are rated against a standard's levels, because only they lose a whole site without warning.
-_DISASTERS: Final = ("site", "promote", "restore")
+_DISASTERS: Final = ("site", "zones", "promote", "restore")
 # These drills move the payments to another cluster.
 _SWITCHING: Final = ("switch", "promote")
 _NO_DISASTER: Final = "No site was lost in this drill, so it shows no level. Run raftpay drill site, promote or restore"
@@ -68,9 +68,9 @@ def _rated(report: DrillReport, rating: str) -> str:
 
 
 def _level(report: DrillReport) -> str:
-    # GB/T 20988 level 6 requires zero loss and a short outage. Only the `site` drill guarantees zero loss. The others
-    # use an asynchronous backup, so losing nothing there is luck.
-    if report.drill == "site" and report.lost.count == 0 and report.outage_s < _HOUR_S:
+    # GB/T 20988 level 6 requires zero loss and a short outage. Only Raft across zones guarantees zero loss. The other
+    # drills depend on an asynchronous backup, so losing nothing there is luck.
+    if report.drill in ("site", "zones") and report.lost.count == 0 and report.outage_s < _HOUR_S:
         return "level 6"
     return "level 5" if report.outage_s <= _LEVEL_5_S and report.lost_age_s <= 30 * _MINUTE_S else "a level below 5"
 

@@ -37,13 +37,16 @@ from raftpay_lab.drills.node_loss import NewMachines, drill_node, drill_site, li
 from raftpay_lab.drills.report import DrillLog, DrillReport
 from raftpay_lab.drills.report_page import (
     CASE_HEADS,
+    ZONE_HEADS,
     amounts,
     case_row,
     lost_count,
     lost_words,
     outage,
     phases,
+    placement_summary,
     subject,
+    zone_row,
 )
 from raftpay_lab.drills.runner import PAGE_NAME, run_drill
 from raftpay_lab.drills.standards import seconds
@@ -53,6 +56,9 @@ from raftpay_lab.drills.system.automatic_recovery import drill_cutoff, drill_har
 from raftpay_lab.drills.system.disasters import drill_system
 from raftpay_lab.drills.system.sites import AutomationTimes
 from raftpay_lab.drills.system.synchronous_failover import TIMES, drill_synchronous
+from raftpay_lab.drills.zones import ZONE_FAULTS, ZONES
+from raftpay_lab.drills.zones.cases import ZonesOptions, drill_zones
+from raftpay_lab.drills.zones.placement import NODE_ZONES, RoundTrips
 
 # How many payments per second a drill sends to a production cluster.
 _LIVE_PER_S: Final = 200
@@ -262,6 +268,79 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     scope = "Of five nodes in three zones, the leader's zone is lost with its two nodes and their disks"
     drill_log = DrillLog("site", scope, step=payments)
     return _run(settings, drill_log, out, lambda folder: drill_site(folder, drill_log, say))
+
+
+@drill.command(
+    epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<8} {meaning}" for kind, meaning in ZONE_FAULTS.items())
+)
+@click.option(
+    "--on", "sites", type=click.Choice(ZONES), multiple=True, help="The site to lose. Repeatable.  [default: each]"
+)
+@click.option("--kinds", callback=partial(_kinds, ZONE_FAULTS), metavar="KIND,…", help="The faults.  [default: all]")
+@click.option(
+    "--store",
+    type=click.Choice(["there", "away"]),
+    help="The backup store during a fault.  [default: one, then the other]",
+)
+@click.option(
+    "--seconds", "fault_s", type=Duration(2, 900), default=3.0, metavar="N", help="How long each lasts.  [default: 3]"
+)
+@click.option(
+    "--near-ms", type=click.IntRange(0, 200), default=2, metavar="MS", help="Round trip to the near site.  [default: 2]"
+)
+@click.option(
+    "--far-ms", type=click.IntRange(0, 200), default=30, metavar="MS", help="Round trip to the far site.  [default: 30]"
+)
+@click.option(
+    "--turns",
+    type=click.IntRange(0, 100),
+    default=3,
+    metavar="N",
+    help="How often the healthy cluster is timed with and without delays, for 6 s a turn.  [default: 3]",
+)
+@out_option
+@operator_option
+@pass_settings
+def zones(
+    settings: CliSettings,
+    *,
+    sites: tuple[str, ...],
+    kinds: list[str] | None,
+    store: str | None,
+    fault_s: float,
+    near_ms: int,
+    far_ms: int,
+    turns: int,
+    out: Path | None,
+) -> int:
+    """Lose each of three distant sites in turn.
+
+    A test cluster has the recommended placement: two nodes at the main site, one nearby and two far away, and an
+    asynchronous backup. The drill first measures what the distance costs. Then a Python caller and an HTTP caller pay
+    while each fault strikes each site, with and without the backup store. The main and the near site have a gateway
+    and a relay. The HTTP caller also asks the second gateway if the first has not replied within 0.25 s.
+
+    The report has the RPO and each caller's RTO for every case. The drill fails if a payment or a webhook is lost or
+    doubled. It takes three minutes, and other work on this machine spoils the figures.
+
+    \b
+    raftpay drill zones
+    raftpay drill zones --on main --kinds silence --store away --turns 0
+    """
+    options = ZonesOptions(
+        zones=sites or ZONES,
+        faults=kinds or list(ZONE_FAULTS),
+        stores_away=[store == "away"] if store else [False, True],
+        fault_s=fault_s,
+        round_trips=RoundTrips(near_ms, far_ms),
+        turns=turns,
+    )
+    scope = (
+        f"Of three sites, with round trips of {near_ms} and {far_ms} ms, these are lost in turn: "
+        f"{', '.join(options.zones)} ({', '.join(options.faults)})"
+    )
+    drill_log = DrillLog("zones", scope, nodes=len(NODE_ZONES))
+    return _run(settings, drill_log, out, lambda folder: drill_zones(options, folder, drill_log, say))
 
 
 def _new_node(folder: Path, drill_log: DrillLog) -> None:
@@ -577,6 +656,11 @@ def _report_parts(report: DrillReport, folder: Path) -> Iterator[Table | Text]:
         for case in report.cases:
             cases.add_row(*case_row(case))
         yield cases
+    if report.zone_cases:
+        zone_cases = table(*ZONE_HEADS, right=ZONE_HEADS[3:])
+        for zone_case in report.zone_cases:
+            zone_cases.add_row(*zone_row(zone_case))
+        yield zone_cases
     checks = table("checked", "", "found")
     for finding in report.findings:
         checks.add_row(finding.claim, styled_word("ok" if finding.is_good else "differs"), finding.found)
@@ -597,3 +681,4 @@ def _figures(report: DrillReport) -> Iterator[tuple[str, str]]:
     lost = report.lost
     which = f" ({amounts(lost)}), from the last {seconds(report.lost_age_s)}" if lost.count else ""
     yield lost_words(report), lost_count(report) + which
+    yield from ((name.lower(), value) for name, value in placement_summary(report))

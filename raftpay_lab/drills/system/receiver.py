@@ -24,6 +24,8 @@ class WebhookReceiver:
         # Maps the cursor of each handled event to its sequence number and the transfer recorded for it.
         self._handled: dict[str, tuple[int, BookedTransfer | None]] = {}
         self._changed = threading.Condition()
+        # How many events came again after they had been handled.
+        self.repeat_count = 0
 
     @property
     def bookings(self) -> list[BookedTransfer]:
@@ -38,6 +40,7 @@ class WebhookReceiver:
     def handle(self, event: Mapping[str, Any]) -> None:  # Any: an event is arbitrary JSON
         with self._changed:
             if event["cursor"] in self._handled:
+                self.repeat_count += 1
                 return
             if event["kind"] == "ledger.rewound":
                 self._handled = {cursor: one for cursor, one in self._handled.items() if one[0] <= event["sequence"]}

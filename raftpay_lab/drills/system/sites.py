@@ -69,7 +69,8 @@ def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s:
     return True
 
 
-def _spawn(words: Sequence[object], folder: Path, output: int, environment: Mapping[str, str]) -> subprocess.Popen[str]:
+def spawn(words: Sequence[object], folder: Path, output: int, environment: Mapping[str, str]) -> subprocess.Popen[str]:
+    """Start `raftpay` with these arguments, in a process that dies with this one."""
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "raftpay_lab.drills.system.child", str(os.getpid()), *map(str, words)],
         cwd=folder,
@@ -82,6 +83,10 @@ def _spawn(words: Sequence[object], folder: Path, output: int, environment: Mapp
         text=True,
         start_new_session=True,
     )
+
+
+def is_relay_sending(metrics_port: int) -> bool:
+    return bool(re.search(r"^raftpay_relay_sending\{.*\} 1", fetch(metrics_port, "/metrics")[1], re.MULTILINE))
 
 
 class DrillSite:
@@ -109,7 +114,7 @@ class DrillSite:
         """
         words = [*command.split(), *map(str, options)]
         self.commands += [command] * is_step
-        with _spawn(
+        with spawn(
             ["--deadline", SITE_TIMEOUT_S / 2, *words], self.cluster.directory, subprocess.PIPE, self._environment
         ) as process:
             try:
@@ -204,7 +209,7 @@ class DrillSite:
         """Start this site's gateway or relay. Do nothing if it was started before and has not been killed."""
         if command not in self.programs:
             with open(self.root / f"{self.name}-{command}.log", "ab") as log:
-                self.programs[command] = _spawn([command, *options], self.root, log.fileno(), {})
+                self.programs[command] = spawn([command, *options], self.root, log.fileno(), {})
 
     def kill(self, command: str) -> None:
         with self.programs.pop(command) as process:
@@ -218,7 +223,7 @@ class DrillSite:
 
     def is_sending(self) -> bool:
         """Return whether this site's relay is the active one, which sends the webhooks."""
-        return bool(re.search(r"^raftpay_relay_sending\{.*\} 1", fetch(self.relay_port, "/metrics")[1], re.MULTILINE))
+        return is_relay_sending(self.relay_port)
 
 
 class DrillSites:

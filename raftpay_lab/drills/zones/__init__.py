@@ -1,0 +1,22 @@
+"""Implements `raftpay drill zones`, which rehearses the recommended placement of five nodes at three sites.
+
+The modules are:
+- `links` delays the connections between the sites.
+- `placement` runs the nodes, gateways and relays, and takes a site or the backup store away.
+- `http_payers` pays through the gateways.
+- `distance` measures what the delays cost a healthy cluster.
+- `cases` loses each site in turn under load, and checks the ledger and the webhooks.
+"""
+
+from typing import Final
+
+MAIN: Final = "main"
+NEAR: Final = "near"
+FAR: Final = "far"
+ZONES: Final = (MAIN, NEAR, FAR)
+ZONE_FAULTS: Final = {
+    "kill": "the site's nodes, gateway and relay are killed",
+    "silence": "they are frozen, so they close no connection",
+    "cut-in": "the site's nodes get no message from the other nodes",
+    "cut-out": "the other nodes get no message from the site's nodes",
+}

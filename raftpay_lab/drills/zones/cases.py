@@ -1,0 +1,174 @@
+"""Loses each site in turn while a Python and an HTTP caller pay, and then checks the ledger and the webhooks."""
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay_lab.charts.timeline import Ack, TimeSpan, pace
+from raftpay_lab.drills.cluster_loss import nodes_of
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.report import DrillLog, PaymentSums, WebhookCounts, ZoneCase, payments
+from raftpay_lab.drills.system.receiver import WebhookReceiver, serving
+from raftpay_lab.drills.system.sites import SITE_TIMEOUT_S, wait_until
+from raftpay_lab.drills.verification import DrillFinding, finding, ledger_size, too_many, verify_ledger
+from raftpay_lab.drills.zones.distance import measure_distance
+from raftpay_lab.drills.zones.http_payers import HttpPayers
+from raftpay_lab.drills.zones.placement import Placement, RoundTrips, running_placement
+
+_PER_S: Final = 25
+# With this many tasks a caller keeps up its rate even when the leader is far away.
+_TASKS: Final = 8
+# The callers pay for this long after a site is back, before the next fault.
+_CALM_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ZonesOptions:
+    zones: Sequence[str]
+    faults: Sequence[str]
+    # Whether the backup store is away during a fault. With both values, each fault strikes twice.
+    stores_away: Sequence[bool]
+    fault_s: float
+    round_trips: RoundTrips
+    # How often the healthy cluster is measured with and without delays. 0 leaves that out.
+    turns: int
+
+
+def drill_zones(options: ZonesOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
+    receiver = WebhookReceiver()
+    with serving(receiver) as url, running_placement(folder, options.round_trips) as placement:
+        config = placement.cluster.config
+        assert config.backup is not None
+        drill_log.cluster_id = config.cluster_id
+        drill_log.target = config.backup.target
+        if options.turns:
+            say("measuring the healthy cluster with and without delays")
+            drill_log.distance = measure_distance(placement, options.turns)
+        placement.links.switch(is_delayed=True)
+        placement.start_programs(url, receiver.secret)
+        addresses = placement.cluster.addresses
+        with (
+            Payers(addresses, per_s=_PER_S, tasks=_TASKS, batch=1) as python,
+            HttpPayers(addresses, placement.gateways, per_s=_PER_S, tasks=_TASKS) as http,
+        ):
+            rehearsal = _Rehearsal(placement, python, http, options.fault_s)
+            try:
+                rehearsal.calm_down()
+                for zone, fault, is_store_away in product(options.zones, options.faults, options.stores_away):
+                    say(f"{zone}: {fault}{', and the store is away' * is_store_away}")
+                    drill_log.zone_cases.append(rehearsal.strike(zone, fault, is_store_away=is_store_away))
+                python.finish()
+                http.finish()
+            finally:
+                drill_log.acks = python.acks + http.acks
+        callers = {"Python": python, "HTTP": http}
+        _check_ledger(placement, callers, drill_log)
+        _check_webhooks(receiver, callers.values(), drill_log)
+
+
+class _Rehearsal:
+    """Strikes the sites while both callers pay, and times the callers."""
+
+    def __init__(self, placement: Placement, python: Payers, http: Payers, fault_s: float) -> None:
+        self._placement = placement
+        self._python = python
+        self._http = http
+        self._fault_s = fault_s
+
+    def calm_down(self) -> None:
+        self._placement.settle()
+        self._pay(_CALM_S)
+
+    def _pay(self, seconds: float) -> None:
+        """Let the callers pay for this long, and until each has more answers than its open calls could explain."""
+        callers = (self._python, self._http)
+        time.sleep(seconds / 2)
+        targets = [caller.answered + _TASKS + 1 for caller in callers]
+        time.sleep(seconds / 2)
+        for caller, target in zip(callers, targets, strict=True):
+            caller.wait_for_more(target - caller.answered)
+
+    def strike(self, zone: str, fault: str, *, is_store_away: bool) -> ZoneCase:
+        placement = self._placement
+        struck_at = time.monotonic()
+        with placement.store_away() if is_store_away else nullcontext(), placement.struck(zone, fault):
+            self._pay(self._fault_s)
+            lasted = TimeSpan(struck_at, time.monotonic())
+        self.calm_down()
+        returned = TimeSpan(lasted.end_s, time.monotonic())
+        second_half = TimeSpan(lasted.end_s - lasted.length_s / 2, lasted.end_s)
+        return ZoneCase(
+            zone=zone,
+            kind=fault,
+            is_store_away=is_store_away,
+            lasted=lasted,
+            python_wait_s=longest_wait_s(self._python.acks, lasted),
+            http_wait_s=longest_wait_s(self._http.acks, lasted),
+            during_ms=pace(self._python.acks, second_half).p50_ms,
+            return_wait_s=longest_wait_s(self._python.acks + self._http.acks, returned),
+        )
+
+
+def longest_wait_s(acks: Sequence[Ack], span: TimeSpan) -> float:
+    """Return the longest latency of the calls that were open at some time within `span`."""
+    return max(
+        (ack.latency_s for ack in acks if ack.at_s > span.start_s and ack.at_s - ack.latency_s < span.end_s),
+        default=0.0,
+    )
+
+
+def _check_ledger(placement: Placement, callers: Mapping[str, Payers], drill_log: DrillLog) -> None:
+    """Verify each caller's payments on every node, and charge each lost one to the first fault that ended after it."""
+    cluster = placement.cluster
+    lost_at = []
+    wall_ahead_s = time.time() - time.monotonic()
+    for name, caller in callers.items():
+        verdict = verify_ledger(nodes_of(cluster), caller)
+        drill_log.findings += [replace(one, claim=f"{name}: {one.claim}") for one in verdict.findings]
+        if verdict.missing:
+            lost = payments(caller, verdict.missing)
+            total = drill_log.lost.sums.get(caller.currency, 0) + lost.sums[caller.currency]
+            drill_log.lost = PaymentSums(drill_log.lost.count + lost.count, {caller.currency: total})
+            lost_at += [(caller.acknowledged_at(number) or 0) / 1e9 - wall_ahead_s for number in verdict.missing]
+    drill_log.zone_cases = charge_losses(drill_log.zone_cases, lost_at)
+    drill_log.lost_age_s = max(case.lost_age_s or 0.0 for case in drill_log.zone_cases)
+    drill_log.ledger = ledger_size(cluster.addresses[0])
+
+
+def charge_losses(cases: Sequence[ZoneCase], lost_at: Sequence[float]) -> list[ZoneCase]:
+    """Return the cases with their losses. `lost_at` has the time at which each lost payment was acknowledged."""
+    charged = []
+    for case in cases:
+        own = [at_s for at_s in lost_at if at_s <= case.lasted.end_s or case is cases[-1]]
+        lost_at = [at_s for at_s in lost_at if at_s > case.lasted.end_s]
+        age_s = max([0.0, *(case.lasted.start_s - at_s for at_s in own)])
+        charged.append(replace(case, lost=len(own), lost_age_s=age_s))
+    return charged
+
+
+def _check_webhooks(receiver: WebhookReceiver, callers: Collection[Payers], drill_log: DrillLog) -> None:
+    paid = {caller.transfer(number).id for caller in callers for number in caller.acknowledged()}
+    wait_until(lambda: paid <= {one.id for one in receiver.bookings}, timeout_s=SITE_TIMEOUT_S)
+    booked = [one.id for one in receiver.bookings]
+    drill_log.webhooks, findings = webhook_findings(paid, booked, repeat_count=receiver.repeat_count)
+    drill_log.findings += findings
+
+
+def webhook_findings(
+    paid: set[str], booked: Sequence[str], *, repeat_count: int
+) -> tuple[WebhookCounts, list[DrillFinding]]:
+    """Compare the ids of the acknowledged payments with those that the receiver has booked."""
+    lost = sorted(paid.difference(booked))
+    doubled = too_many(booked, paid)
+    counts = WebhookCounts(received=len(booked), lost=len(lost), doubled=len(doubled), repeated=repeat_count)
+    repeated = f"{repeat_count:,} came again with the same id, as at-least-once delivery allows"
+    return counts, [
+        finding("every payment has its webhook", lost, f"{len(paid):,} payments", "lost"),
+        finding("no payment has two", doubled, repeated, "doubled"),
+    ]

@@ -1,0 +1,70 @@
+"""Pays through gateways at several sites, as an application must that is to survive the loss of one."""
+
+import asyncio
+import time
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import aiohttp
+
+from raftpay.client import AsyncClient
+from raftpay.errors import LocalClusterError, OutcomeUnknown
+from raftpay.ledger import Transfer
+from raftpay.local.ports import LOOPBACK
+from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.system.shop import GatewayAnswer, classify_reply
+
+# After this long without a reply, the same request goes to the next gateway too. Its id makes that safe.
+NEXT_GATEWAY_AFTER_S: Final = 0.25
+
+
+class HttpPayers(Payers):
+    """Sends single payments to the first of `gateways`, which are ports, and to the next if it fails or is late."""
+
+    _session: aiohttp.ClientSession
+
+    def __init__(self, addresses: Iterable[str], gateways: Sequence[int], *, per_s: float, tasks: int) -> None:
+        super().__init__(addresses, per_s=per_s, tasks=tasks, batch=1)
+        self._gateways = gateways
+
+    async def _generate(self) -> None:
+        timeout = aiohttp.ClientTimeout(self.place.deadline_s)
+        async with aiohttp.ClientSession(timeout=timeout) as self._session:
+            await super()._generate()
+
+    async def _create(self, client: AsyncClient, numbers: range) -> int:
+        (number,) = numbers
+        transfer = self.transfer(number)
+        untried = list(self._gateways)
+        attempts: set[asyncio.Task[bool]] = set()
+        try:
+            while untried or attempts:
+                if untried:
+                    attempts.add(asyncio.create_task(self._try_put(untried.pop(0), transfer)))
+                patience_s = NEXT_GATEWAY_AFTER_S if untried else None
+                ended, attempts = await asyncio.wait(attempts, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+                if any(attempt.result() for attempt in ended):
+                    self._answers[number] = time.time_ns()
+                    return 1
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+        raise OutcomeUnknown(f"{transfer.id} has no final answer yet")
+
+    async def _try_put(self, port: int, transfer: Transfer) -> bool:
+        """Return whether this gateway acknowledges the transfer. Raises LocalClusterError if it refuses it for good."""
+        url = f"http://{LOOPBACK}:{port}/v1/transfers/{transfer.id}"
+        body = {
+            "debit_account": transfer.debit_account,
+            "credit_account": transfer.credit_account,
+            "amount": str(transfer.amount),
+        }
+        try:
+            async with self._session.put(url, json=body) as reply:
+                text = await reply.text()
+        except (aiohttp.ClientError, TimeoutError):
+            return False
+        answer = classify_reply(reply.status, text)
+        if answer not in (GatewayAnswer.MADE, GatewayAnswer.AGAIN):
+            raise LocalClusterError(f"a gateway refused {transfer.id}: {reply.status} {text}")
+        return answer is GatewayAnswer.MADE
