@@ -416,7 +416,9 @@ class Engine:
                 self._on_heartbeat_reply(peer, message)
             case PreVote():
                 self._send(peer, reply := self.elections.answer_pre_vote(message))
-                if not reply.granted:
+                if reply.granted:
+                    self.elections.note_granted_pre_vote(peer)
+                else:
                     self.elections.note_refused_pre_vote(peer, message)
             case PreVoteReply():
                 self._send_all(self.elections.on_pre_vote_reply(peer, message))

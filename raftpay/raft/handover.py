@@ -54,6 +54,9 @@ _HEALTHY_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
 # A follower that lags by up to this many entries counts as up to date, because under load some are always in flight.
 _LACKING_MAX: Final = 16
+# A distant voter lacks the entries of a whole round trip, while the nearer ones commit. It counts as keeping up if it
+# lags by no more than this.
+_DISTANT_LACKING_MAX: Final = 1000
 # A handover's timeout allows this many round trips: for the last entries, a new measurement, and the election.
 _ROUND_TRIPS: Final = 3
 
@@ -385,9 +388,10 @@ class Handover:
         engine, preferred = self._engine, self._engine.membership.preferred_leaders
         if not preferred or engine.options.name in preferred:
             return
-        well = [name for name in self._successors(_LACKING_MAX) if not engine.cross_checks.clocks.is_off(name)]
+        answering = [name for name in self._successors(_DISTANT_LACKING_MAX) if name not in self._health.silent]
+        well = [name for name in answering if not engine.cross_checks.clocks.is_off(name)]
         is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
-        fit = [name for name in well if name in preferred and name not in self._unfit]
+        fit = [name for name in self._successors(_LACKING_MAX) if name in preferred and name not in self._unfit]
         fit = [name for name in fit if not engine.membership.history.is_known_partial(name)]
         if not is_calm or not fit:
             self._healthy_since_s = max(self._healthy_since_s, self._now())

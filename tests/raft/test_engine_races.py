@@ -219,3 +219,21 @@ def test_a_node_that_returns_is_sent_its_backlog_once(lab: Lab) -> None:
 
 def _size(message: Message) -> int:
     return sum(len(entry.payload) for entry in message.entries) if isinstance(message, AppendEntries) else 0
+
+
+def test_two_pre_votes_that_cross_do_not_split_the_vote(lab: Lab, clock: Clock) -> None:
+    """Between distant sites, both survivors ask before either has heard the other. Each needs the other's vote."""
+    leader = lab.elect("n1")
+    lab.settle()
+    lab.kill("n1")
+    clock.now_s += leader.options.election_timeout_max_s + 0.1
+    lab.tick("n2")
+    lab.tick("n3")
+    ways = ("n2", "n3"), ("n3", "n2")
+    assert all(isinstance(lab.links[way][-1], PreVote) for way in ways)
+
+    while any([lab.deliver(*way) for way in ways]):  # noqa: C419  both ways move in each step
+        continue
+    lab.settle()
+
+    assert (lab.leader(), lab.members["n2"].engine.term) == ("n2", 2)

@@ -217,6 +217,14 @@ class Elections:
         granted = message.term > term and is_up_to_date and not self._has_leader()
         return PreVoteReply(message.term if granted else term, granted)
 
+    def note_granted_pre_vote(self, peer: str) -> None:
+        """Abandon this node's own pre-vote if it has crossed that of a peer with a lower name.
+
+        Otherwise both would campaign, and split the vote. Between distant sites, pre-votes often cross.
+        """
+        if peer < self._membership.name:
+            self._pre_vote = None
+
     def note_refused_pre_vote(self, peer: str, message: PreVote) -> None:
         why = "there is still a leader" if self._has_leader() else self._objection(peer, message)
         self._events.note_once("refusal", f"refuses {peer} a pre-vote: {why}")

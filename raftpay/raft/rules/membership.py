@@ -68,7 +68,7 @@ class Membership:
 
     def __init__(self, options: RaftOptions, log: RaftLog, now: Clock) -> None:
         self._options, self._log = options, log
-        self._name = options.name
+        self.name = options.name
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
         self.history = HistoryCopies(now)
@@ -100,11 +100,11 @@ class Membership:
     def others(self) -> list[str]:
         """Return all other members, including learners. Without a configuration, use those in the cluster file."""
         known = self.members or self._options.peers
-        return sorted(name for name in known if name != self._name)
+        return sorted(name for name in known if name != self.name)
 
     @property
     def other_voters(self) -> list[str]:
-        return [name for name in voters(self.members) if name != self._name] if self.members else self.others
+        return [name for name in voters(self.members) if name != self.name] if self.members else self.others
 
     def zone_of(self, name: str) -> str:
         """Return a member's zone from the cluster file, or else from the configuration. "" means no zone."""
@@ -124,7 +124,7 @@ class Membership:
         possible = self._log.configurations.since(commit_index)
         found = {name: member.peer for members in possible for name, member in members.items()}
         known = {name: self._options.peers.get(name, peer) for name, peer in found.items()} or self._options.peers
-        return {name: address for name, address in known.items() if name != self._name}
+        return {name: address for name, address in known.items() if name != self.name}
 
     def adopt_change(self) -> bool:
         """Recount the voters if the configuration has changed since the last call, and return whether it has."""
@@ -139,9 +139,9 @@ class Membership:
         return Hello(
             PROTOCOL_VERSION,
             options.cluster_id,
-            self._name,
+            self.name,
             receiver,
-            options.peers[self._name],
+            options.peers[self.name],
             log.hard_state.incarnation,
             log.is_fresh,
             self.index,
@@ -167,7 +167,7 @@ class Membership:
     def in_touch(self) -> dict[str, Hello]:
         """Return the latest hello of this node and of every peer that is connected to it."""
         met = {name: self.hellos[name] for name in sorted(self.heard) if name in self.hellos}
-        met[self._name] = self.hello(self._name)
+        met[self.name] = self.hello(self.name)
         return {
             name: configurations.with_effective_version(hello, self._reached_version) for name, hello in met.items()
         }
@@ -178,7 +178,7 @@ class Membership:
 
         Members that have not connected since this node started are not known.
         """
-        hellos = self.hellos | {self._name: self.hello(self._name)}
+        hellos = self.hellos | {self.name: self.hello(self.name)}
         return configurations.upgrade_holders(
             (hellos[name] for name in self.members if name in hellos), self._reached_version
         )
@@ -202,7 +202,7 @@ class Membership:
         self._voters_count = len(voting)
         self.copies_min = len(regular_members(self.members)) // 2 + 1
         self._counts_self = (
-            self._name in voting and self.members[self._name].incarnation == self._log.hard_state.incarnation
+            self.name in voting and self.members[self.name].incarnation == self._log.hard_state.incarnation
         )
         self._counted = frozenset(
             name
@@ -221,13 +221,13 @@ class Membership:
     @property
     def is_learner(self) -> bool:
         """Return whether the configuration lists this node, with its current data directory, as a non-voter."""
-        own = self.members.get(self._name)
+        own = self.members.get(self.name)
         return own is not None and not own.is_voter and own.incarnation == self._log.hard_state.incarnation
 
     @property
     def is_spare(self) -> bool:
         """Return whether this node is marked as a spare. A voter gets that mark just before it loses its vote."""
-        own = self.members.get(self._name)
+        own = self.members.get(self.name)
         return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation
 
     def counts(self, peer: str) -> bool:

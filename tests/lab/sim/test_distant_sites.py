@@ -1,0 +1,72 @@
+"""Whole nodes in simulated time, at three sites with unequal links."""
+
+import itertools
+import random
+from contextlib import closing
+
+import pytest
+
+from raftpay.config import CommitConfig, ScrubConfig
+from raftpay.ledger import Transfer
+from raftpay.raft import handover
+from raftpay.replica.stored import ReplicaOptions
+from raftpay.storage.journal import JournalOptions
+from raftpay_lab.sim.checks.client_history import ClientHistory
+from raftpay_lab.sim.scenarios.clients import ClientProcess
+from raftpay_lab.sim.settings import CLUSTER, SimSettings, client_address
+from raftpay_lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay_lab.sim.world.network import LinkProfile
+from raftpay_lab.sim.world.node import leader_of
+from tests.lab.sim.test_slow_nodes import configure
+
+pytestmark = pytest.mark.usefixtures("simulator")
+
+NAMES = ("n1", "n2", "n3", "n4", "n5")
+FAR = {"n4", "n5"}
+
+
+def three_sites() -> Simulation:
+    links = {
+        (one, other): LinkProfile(0.08 if (one in FAR) != (other in FAR) else 0.002, 1e8, 1e8, is_deep=False)
+        for one, other in itertools.permutations(NAMES, 2)
+    }
+    replica = ReplicaOptions(JournalOptions(cluster_id=CLUSTER), scrub=ScrubConfig(rate_bytes_max=0))
+    plan = SimPlan(1, nodes=5, requests=0, kinds=())
+    simulation = Simulation(plan, links=links, settings=SimSettings(0.05, replica, CommitConfig()))
+    simulation.sockets.delays_s = (0.00005, 0.00005)
+    for member in simulation.members:
+        member.sync_s = (0.0002, 0.0004)
+    return simulation
+
+
+def test_leadership_returns_under_load_although_the_far_site_always_lags(monkeypatch) -> None:
+    monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 0.5)
+    with closing(three_sites()) as simulation, without_logs_and_gc():
+        simulation.begin()
+        main, _, near, far, _ = simulation.members
+        leader_of(simulation.members).hand_over(near.name)
+        simulation._wait(1)
+        assert leader_of(simulation.members) is near
+        shop = ClientProcess(
+            "127.0.0.4:1",
+            [client_address(near.name)],
+            random.Random(1),
+            sockets=simulation.sockets,
+            client_history=ClientHistory(simulation.trace),
+            trace=simulation.trace,
+        )
+
+        async def pay() -> None:
+            for number in itertools.count():
+                await shop.client.create_transfer(Transfer(f"t{number}", "a0", "a1", 1))
+
+        shop.begin(pay)
+        simulation._wait(0.2)
+        raft = near.process.raft
+        assert raft.last_index - raft._engine.match_index(far.name) > handover._LACKING_MAX
+        configure(simulation, preferred_leaders=(main.name,))
+
+        simulation._pass_time(simulation.schedule.now_s + 2, lambda: leader_of(simulation.members) is main)
+
+        assert leader_of(simulation.members) is main
+        shop.loop.die()
