@@ -33,6 +33,9 @@ GREET_EVERY_S: Final = 5.0
 # How long a search for the live ledger waits for nodes to answer. Its result is then reused for the same time.
 SEARCH_S: Final = 0.75
 _TICK_S: Final = 0.001
+# An election is usually over before a leader has been silent for _ELECTION_S. Until then, look this often for its end.
+_ELECTION_S: Final = 1.2
+_ELECTION_LOOK_S: Final = 0.1
 # A node that has answered nothing but handshakes for this many times `silence_s_max` is sent no more of them.
 _PINGED_SILENCES_MAX: Final = 4
 _GREET: Final = Operations.greet.name
@@ -56,11 +59,20 @@ class SilenceTimeouts:
 
     # After this much silence the connection counts as lost.
     silence_s_max: float
-    # `on_silence` is called with the connection after each interval of this length without data.
+    # `on_silence` is called with the connection after this long without data, and then as `next_look_s` says.
     suspicion_s: float
     on_silence: Callable[["Connection"], None]
     # `ping` is called halfway through `silence_s_max`, and sends a handshake.
     ping: Callable[["Connection"], None]
+
+    def next_look_s(self, silent_s: float) -> float:
+        """Return how soon to look again at a node that has been silent for this long."""
+        if silent_s < self.suspicion_s:
+            next_s = self.suspicion_s - silent_s
+        else:
+            next_s = _ELECTION_LOOK_S if silent_s < _ELECTION_S else self.suspicion_s
+        # A rounding error can leave a remainder so small that the loop's clock would never pass it.
+        return max(_TICK_S, min(next_s, self.silence_s_max - silent_s))
 
 
 class Connection(asyncio.Protocol):
@@ -252,14 +264,9 @@ class Connection(asyncio.Protocol):
             return
         if self._is_ping_due(silent_s):
             timeouts.ping(self)
-        next_s = timeouts.suspicion_s
         if silent_s >= timeouts.suspicion_s:
             timeouts.on_silence(self)
-        else:
-            next_s -= silent_s
-        # A rounding error can leave a remainder so small that the loop's clock would never pass it.
-        next_s = max(_TICK_S, min(next_s, timeouts.silence_s_max - silent_s))
-        self._watchdog = self._loop.call_later(next_s, self._watch)
+        self._watchdog = self._loop.call_later(timeouts.next_look_s(silent_s), self._watch)
 
     def _is_ping_due(self, silent_s: float) -> bool:
         limit_s = self._timeouts.silence_s_max

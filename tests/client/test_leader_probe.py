@@ -7,6 +7,8 @@ import msgspec
 import pytest
 
 from raftpay import AsyncClient, CreateTransferResult, NodeStatus, NotCommitted, Transfer
+from raftpay.client.connection import SilenceTimeouts
+from raftpay.client.core import SUSPICION_S
 from raftpay.protocol import EpochInfo
 from tests.client.peer import Action, Arrival, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
 from tests.client.test_reads import STATUS
@@ -176,3 +178,11 @@ def test_closing_ends_an_inquiry() -> None:
         assert asyncio.all_tasks() - before == set()
 
     run(test)
+
+
+def test_the_others_are_asked_often_while_an_election_may_end_and_seldom_later() -> None:
+    timeouts = SilenceTimeouts(60, SUSPICION_S, on_silence=print, ping=print)
+
+    pauses_s = [timeouts.next_look_s(silent_s) for silent_s in (0.1, SUSPICION_S, 1.0, 2.0, 59.9)]
+
+    assert pauses_s == pytest.approx([0.3, 0.1, 0.1, 0.4, 0.1])
