@@ -69,7 +69,7 @@ class Far:
         trace, self._busy = self.simulation.trace, 0
         self.programs = [
             ClientProcess(
-                f"127.0.0.3:{number}",
+                f"127.0.0.4:{number}",
                 [client_address(name) for name in names],
                 random.Random(number),
                 sockets=self.simulation.sockets,
