@@ -1,10 +1,12 @@
 """The columns of the accounts, and the views that show them as they were at an earlier moment."""
 
 import gc
+import resource
 import sys
 import tracemalloc
 import weakref
 from array import array
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -274,3 +276,20 @@ def test_long_columns_keep_their_cells_and_reserve_no_memory_that_a_limit_would_
     assert kept_bytes < 200 * LONG_ACCOUNTS
     assert [column[: LONG_ACCOUNTS - 1] for column in accounts._all_columns()] == before
     assert accounts.ids[LONG_ACCOUNTS - 1 :] == ["last", "next"]
+
+
+@compiled_only
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_columns_grow_long_under_a_limit_that_leaves_no_room_to_move_them() -> None:
+    ledger = ledger_of(LONG_ACCOUNTS - 1)
+    limits = resource.getrlimit(resource.RLIMIT_DATA)
+    used_kb = int(Path("/proc/self/status").read_text().partition("VmData:")[2].split()[0])
+
+    resource.setrlimit(resource.RLIMIT_DATA, ((used_kb << 10) + (30 << 20), limits[1]))
+    try:
+        results = send(ledger, CreateAccounts([Account("last", "EUR")]), CreateAccounts([Account("next", "EUR")]))
+    finally:
+        resource.setrlimit(resource.RLIMIT_DATA, limits)
+
+    assert not any(results)
+    assert ledger._tables.accounts.ids[LONG_ACCOUNTS - 1 :] == ["last", "next"]

@@ -1,6 +1,7 @@
 """A node's indicators: what they count, and that their file survives a restart and harms nobody."""
 
 import os
+import resource
 import time
 from pathlib import Path
 
@@ -74,6 +75,22 @@ def test_free_memory_includes_the_page_cache_but_not_tmpfs(tmp_path, monkeypatch
     monkeypatch.setattr(host_stats, "_read", lambda path: proc.get(path) or read(path))
 
     assert host_stats.memory_free_bytes() == free
+
+
+@pytest.mark.parametrize(
+    ("limit", "overcommit", "free_kb"),
+    [(None, b"0", 900), (resource.RLIMIT_DATA, b"0", 400), (resource.RLIMIT_AS, b"0", 200), (None, b"2\n", 50)],
+)
+def test_free_memory_respects_every_limit_that_refuses_memory(monkeypatch, limit, overcommit, free_kb):
+    proc = {
+        "/proc/meminfo": b"MemAvailable: 900 kB\nCommitLimit: 700 kB\nCommitted_AS: 650 kB",
+        "/proc/self/status": b"VmSize: 300 kB\nVmData: 100 kB",
+        "/proc/sys/vm/overcommit_memory": overcommit,
+    }
+    monkeypatch.setattr(host_stats, "_read", lambda path: proc.get(path, b""))
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (500 * 1024 if kind == limit else resource.RLIM_INFINITY,))
+
+    assert host_stats.memory_free_bytes() == free_kb * 1024
 
 
 def test_samples_count_what_happened_and_outlive_a_restart(run_cluster):

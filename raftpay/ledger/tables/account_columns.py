@@ -9,6 +9,7 @@ that no longer change.
 import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import accumulate, count, pairwise
 from typing import Final, Generic, TypeVar, cast
 
@@ -73,7 +74,9 @@ def index_ids(index: dict[str, int], ids: list[str], first: int) -> None:
 def move_to_own_pages(columns: Iterable["list[str] | array[int]"]) -> None:
     """Prepare columns that have reached LONG_ACCOUNTS for further growth."""
     for column in columns if native.IS_COMPILED else ():
-        native.applying.move_to_own_pages(column)
+        # The move needs address space for a moment. A column that stays where it is only grows more slowly.
+        with suppress(MemoryError):
+            native.applying.move_to_own_pages(column)
 
 
 def texts_between(column: list[str], first: int, last: int) -> list[str]:

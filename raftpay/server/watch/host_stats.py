@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+_STRICT_OVERCOMMIT: Final = b"2"
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 # Where each cgroup version reports memory: (the files with limits, the file with the usage, two keys of memory.stat).
 # The keys are the page cache and its tmpfs part, which the kernel cannot free. memory.high counts as a limit, because
@@ -43,13 +44,18 @@ def memory_bytes() -> int | None:
 
 
 def memory_free_bytes() -> int | None:
-    """Return how much more memory this process can get, given free memory, its rlimit and all enclosing cgroups."""
-    available_kb = _number_after(b"MemAvailable:", _read("/proc/meminfo"))
+    """Return how much more memory this process can get, given free memory, overcommit, its rlimits and its cgroups."""
+    machine = _read("/proc/meminfo")
+    available_kb = _number_after(b"MemAvailable:", machine)
     if available_kb is None:
         return None
     free = available_kb * 1024
-    if (data_max := resource.getrlimit(resource.RLIMIT_DATA)[0]) != resource.RLIM_INFINITY:
-        free = min(free, data_max - 1024 * (_number_after(b"VmData:", _read("/proc/self/status")) or 0))
+    if _read("/proc/sys/vm/overcommit_memory").strip() == _STRICT_OVERCOMMIT:
+        limit_kb, committed_kb = (_number_after(name, machine) or 0 for name in (b"CommitLimit:", b"Committed_AS:"))
+        free = min(free, 1024 * (limit_kb - committed_kb))
+    for kind, counted in ((resource.RLIMIT_DATA, b"VmData:"), (resource.RLIMIT_AS, b"VmSize:")):
+        if (size_max := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            free = min(free, size_max - 1024 * (_number_after(counted, _read("/proc/self/status")) or 0))
     for line in os.fsdecode(_read("/proc/self/cgroup")).splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers not in ("", "memory"):
