@@ -23,8 +23,10 @@ _log: Final = logging.getLogger("raftpay.gateway")
 _access_log: Final = logging.getLogger("raftpay.access")
 # The id is copied into a header of the reply without escaping, so only these characters are safe.
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9_:=+/-]{1,128}")
-# The format of the `traceparent` header (W3C Trace Context).
-_TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+# The `traceparent` header (W3C Trace Context). Versions after 00 may append fields, which are not logged.
+_TRACEPARENT: Final = re.compile(
+    r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
+)
 _PATH_LENGTH_MAX: Final = 300
 
 
@@ -64,12 +66,13 @@ class RequestLog:
         if warning is None and not self._logs_all:
             return
         source = source_of(request, self._trusted_proxies)
-        traceparent = request.headers.get("traceparent", "")
+        traceparent = _TRACEPARENT.match(request.headers.get("traceparent", ""))
+        given_id = request.headers.get(REQUEST_ID, "")
         optional = {
             "code": "" if problem is None else problem.code,
             "caller": caller,
-            "request_id": request_id,
-            "traceparent": traceparent if _TRACEPARENT.fullmatch(traceparent) else "",
+            "request_id": request_id or (given_id if _VALID_ID.fullmatch(given_id) else ""),
+            "traceparent": traceparent[0] if traceparent else "",
         }
         fields: dict[str, object] = {
             "method": request.method,

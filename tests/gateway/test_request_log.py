@@ -3,9 +3,14 @@
 import json
 import signal
 
+import pytest
+
+from raftpay.gateway.gateway import GatewayOptions
+from raftpay.gateway.limits import Limits
 from raftpay.local.ports import free_ports
+from raftpay.log import LineFormatter
 from raftpay.protocol import Role
-from tests.gateway.web import Http, in_process
+from tests.gateway.web import Http, in_process, in_thread
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
@@ -38,3 +43,25 @@ def test_requests_and_refusals_are_logged_as_json_without_tokens(secure_cluster,
     assert warnings == [("call refused", "watcher", 403), ("login refused", None, 401)]
     for secret in (token.partition(".")[2], "another-systems", "private"):
         assert secret not in text
+
+
+@pytest.mark.parametrize(
+    ("traceparent", "is_valid"),
+    [
+        (TRACE, True),
+        (f"01{TRACE[2:]}-more", True),
+        (f"{TRACE}-more", False),
+        (f"ff{TRACE[2:]}", False),
+        (f"00-{'0' * 32}-00f067aa0ba902b7-01", False),
+        (f"{TRACE[:36]}{'0' * 16}-01", False),
+    ],
+)
+def test_a_warning_has_the_callers_id_and_a_valid_traceparent_without_an_access_log(caplog, traceparent, is_valid):
+    options = GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"], limits=Limits(deadline_s=0.05))
+
+    with in_thread(options) as web:
+        web("GET", "/v1/accounts", X_Request_Id="order-17", traceparent=traceparent)
+
+    (line,) = (LineFormatter().format(one) for one in caplog.records if one.message == "call failed")
+    assert " request_id=order-17 " in line
+    assert (f" traceparent={traceparent[:55]} " in line) == is_valid
