@@ -9,7 +9,9 @@ Add its help line to `SECTIONS`. If its module is not named after the command, a
 import errno
 import gc
 import importlib
+import importlib.util
 import os
+import re
 import signal
 import sys
 import traceback
@@ -112,6 +114,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command line and return its exit code. This function never raises."""
     settings = CliSettings()
     has_failed = False
+    if os.environ.get("_RAFTPAY_COMPLETE") == "bash_complete":
+        _drop_equals_signs()
     try:
         code = int(root.main(args=arguments, prog_name="raftpay", standalone_mode=False, obj=settings) or 0)
         sys.stdout.flush()
@@ -131,6 +135,17 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return code
     report(f"the output could not be written: {error_text(problem)}")
     return code or ExitCode.NOT_WRITTEN
+
+
+def _drop_equals_signs() -> None:
+    """Remove the "=" of each `--option=value` before the cursor. bash makes it a word, and click then a value."""
+    cursor = int(os.environ["COMP_CWORD"])
+    equals_sign = re.compile(r"(?<!\S)(--[\w-]+\s)=\s")
+    words = os.environ["COMP_WORDS"]
+    typed = re.findall(r"\S+\s*", words)
+    before, count = equals_sign.subn(r"\1", "".join(typed[:cursor]))
+    os.environ["COMP_WORDS"] = before + "".join(typed[cursor:])
+    os.environ["COMP_CWORD"] = str(cursor - count)
 
 
 def _explain(error: BaseException, *, logs_json: bool) -> ExitCode:
@@ -266,9 +281,17 @@ class RootGroup(CliGroup):
         return super().main(args, prog_name, complete_var, standalone_mode, **extra)
 
 
-_LEDGER: Final = "compiled" if native.IS_COMPILED else "in Python, several times slower than compiled"
+def _ledger_kind() -> str:
+    if native.IS_COMPILED:
+        return "compiled"
+    # The compiled modules import this package of the extra.
+    if importlib.util.find_spec("crc32c") is None:
+        return "in Python, because raftpay[server] is not installed"
+    return "in Python, several times slower than compiled"
+
+
 root = click.version_option(
-    raftpay.__version__, prog_name="raftpay", message=f"%(prog)s, version %(version)s (ledger: {_LEDGER})"
+    raftpay.__version__, prog_name="raftpay", message=f"%(prog)s, version %(version)s (ledger: {_ledger_kind()})"
 )(
     RootGroup(
         name="raftpay",

@@ -331,7 +331,16 @@ def test_a_wrapper_can_override_where_an_export_goes(capsys: pytest.CaptureFixtu
 
 @pytest.mark.parametrize(
     ("words", "offered"),
-    [("raftpay lo", "plain,local\n"), ("raftpay access a", "plain,add\n"), ("raftpay nothing x", "")],
+    [
+        ("raftpay lo", "plain,local\n"),
+        ("raftpay access a", "plain,add\n"),
+        ("raftpay nothing x", ""),
+        ("raftpay relay shop", "file,shop\n"),
+        # bash makes three words of --option=value.
+        ("raftpay drill zones --store = a", "plain,away\n"),
+        ("raftpay --config = clu", "file,clu\n"),
+        ("raftpay --deadline = 5 lo", "plain,local\n"),
+    ],
 )
 def test_the_shell_completes_a_word(words: str, offered: str) -> None:
     environment = {"_RAFTPAY_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
@@ -339,6 +348,14 @@ def test_the_shell_completes_a_word(words: str, offered: str) -> None:
     result = CliRunner().invoke(root, env=environment)
 
     assert (result.exit_code, result.stdout.lstrip(), result.stderr) == (0, offered, "")
+
+
+def test_the_version_says_that_the_compiled_ledger_needs_the_server_extra(processes) -> None:
+    program = "import sys; sys.modules['crc32c'] = None; from raftpay_cli.root import run; run(['--version'])"
+
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+
+    assert "(ledger: in Python, because raftpay[server] is not installed)" in ended.stdout
 
 
 def test_a_word_that_people_try_leads_to_the_command_for_it() -> None:

@@ -20,9 +20,12 @@ from raftpay.errors import CursorLost, NotCommitted, OutcomeUnknown, Rejected, S
 from raftpay.failover import fence, standby, takeover
 from raftpay.health.conditions import evidence_in
 from raftpay.ledger import AccountsQuery, Transfer
+from raftpay.local.cluster import LocalCluster
 from raftpay.server import backup_mode
 from raftpay.server.node import HOLD_VARIABLE, Node
 from raftpay.server.queries import cursor_epoch
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.root import run
 from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
 from tests.failover.test_standby import has, pay
 from tests.reconcile.test_report import raftpay
@@ -343,6 +346,16 @@ def test_a_short_silence_needs_a_synchronous_backup(run_cluster: RunCluster, tar
                 assert "expected at least 20" in (await client.refusal("arm_standby", 6.0))[1]
 
     run_scenario(scenario)
+
+
+def test_arming_with_a_short_silence_waits_for_a_standby_that_is_starting(tmp_path: Path, capsys) -> None:
+    cluster = LocalCluster(tmp_path)
+    cluster.open()
+    cluster.stop()
+
+    code = run(["standby", "arm", "--silence=6", "--deadline=0.3", f"--config={cluster.config_path}"])
+
+    assert (code, "no node of this cluster leads" in capsys.readouterr().err) == (ExitCode.NOT_COMMITTED, True)
 
 
 def test_one_request_waits_for_an_asynchronous_backup(run_cluster: RunCluster, target: Path, refuse: Refuse) -> None:

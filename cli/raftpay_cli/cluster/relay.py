@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 import msgspec
+from click.shell_completion import CompletionItem
 from rich.table import Table
 
 from raftpay.client import AsyncClient
@@ -46,6 +47,10 @@ class RelayGroup(DefaultCommandGroup):
                 endpoints.load(Path(args[0]))
                 args = [self.default_command, *args]
         return super().parse_args(ctx, args)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete a subcommand, or else FILE. A shell cannot offer both at once."""
+        return super().shell_complete(ctx, incomplete) or [CompletionItem(incomplete, type="file")]
 
 
 @click.group(cls=RelayGroup, params=global_options(), subcommand_metavar="FILE | COMMAND …")

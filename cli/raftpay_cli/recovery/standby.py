@@ -184,12 +184,14 @@ def disarm(settings: CliSettings) -> int:
 
 
 def _is_synchronous(settings: CliSettings) -> bool:
-    """Return whether this standby's leader reports that the primary's backup is synchronous."""
+    """Return whether the primary's backup is synchronous. Wait until the deadline for a new standby to learn that."""
+    end_s = time.monotonic() + settings.deadline_s
     try:
-        leader = settings.view(timeout_s=ANSWER_TIMEOUT_S).leader
+        while not (leader := _leader(settings)).is_synchronous and leader.following and time.monotonic() < end_s:
+            time.sleep(0.2)
     except ConfigError:
         return False
-    return leader is not None and leader.is_synchronous
+    return leader.is_synchronous
 
 
 def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool) -> int:
