@@ -7,6 +7,7 @@ import base64
 import hmac
 import time
 from collections.abc import Mapping, Sequence
+from numbers import Number
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -80,10 +81,14 @@ def verify(
     An event can arrive twice: skip those whose `cursor` you have stored. Raises WebhookError if the request is not
     genuine or cannot be read, and ConfigError if `secret` is no secret.
     """
+    if isinstance(secret, bytes | bytearray):
+        raise TypeError(f"secret: found {type(secret).__name__}, expected the text of the secret file: decode it")
+    if not isinstance(tolerance_s, Number):
+        raise TypeError(f"tolerance_s: found {tolerance_s!r}, expected seconds, or math.inf for no limit")
     keys = decode_secrets(secret, "secret")
     if not isinstance(body, bytes | bytearray | memoryview):
         raise TypeError(f"body: found {type(body).__name__}, expected the request's bytes, because these are signed")
-    given = {name.lower(): value for name, value in headers.items()}
+    given = {name.lower(): value for name, value in headers.items() if value is not None}
     try:
         id_, sent, signatures = (given[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
     except KeyError as error:

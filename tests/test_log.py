@@ -72,6 +72,12 @@ def test_a_plain_record_is_formatted_too() -> None:
     assert LineFormatter().format(record).endswith("Z ERROR other a b")
 
 
+def test_a_message_cannot_steer_the_terminal() -> None:
+    record = logging.LogRecord("other", logging.ERROR, __file__, 1, "in %s", ("é\x1b[2J\r\n\u2028",), None)
+
+    assert LineFormatter().format(record).endswith(r"in é\x1b[2J\r\n\u2028")
+
+
 def test_a_reader_that_hangs_costs_lines_and_is_told_how_many(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.log.LINES_WAITING_MAX", 10)
     reading, writing = os.pipe()

@@ -83,6 +83,7 @@ def test_any_of_several_secrets_and_signatures_will_do():
         (lambda: (TEST, signed(TEST)[1] | {"Webhook-Id": "other"}), "signature is wrong"),
         (lambda: (TEST, signed(TEST)[1] | {"webhook-signature": "\udcff é"}), "signature is wrong"),
         (lambda: (TEST, signed(TEST)[1] | {"webhook-signature": ""}), "signature is wrong"),
+        (lambda: (TEST, signed(TEST)[1] | {"webhook-signature": None}), "'webhook-signature' is missing"),
         (lambda: (TEST, {}), "'webhook-id' is missing"),
         (lambda: signed(TEST, age_s=400), "it is replayed"),
         (lambda: signed(TEST, age_s=-400), "it is replayed"),
@@ -99,3 +100,15 @@ def test_what_is_not_genuine_is_refused(make, complaint):
 def test_a_missing_secret_is_the_receivers_own_fault(secret):
     with pytest.raises(ConfigError, match=r"^secret: expected whsec_"):
         verify(*signed(TEST), secret)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "complaint"),
+    [
+        ({"secret": SECRET.encode()}, "secret: found bytes, expected"),
+        ({"tolerance_s": None}, "tolerance_s: found None, expected"),
+    ],
+)
+def test_an_argument_of_the_wrong_type_is_named(wrong, complaint):
+    with pytest.raises(TypeError, match=complaint):
+        verify(*signed(TEST), **{"secret": SECRET} | wrong)

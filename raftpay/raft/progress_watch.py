@@ -41,6 +41,8 @@ class ProgressWatch:
         # When the current catch-up began, or None if this node is not catching up.
         self._catch_up_s: float | None = None
         self._progress_due_s = 0.0
+        # The applied index in the latest line about the current catch-up.
+        self._logged_index: int | None = None
 
     def tick(self, leader_commit_index: int | None) -> None:
         if not self._events.is_on or (now_s := self._now()) < self._looked_s + _LOOK_S:
@@ -48,7 +50,7 @@ class ProgressWatch:
         self._looked_s = now_s
         self._look_at_peers(now_s)
         if self._state.role == LEADER:
-            self._catch_up_s = None
+            self._catch_up_s = self._logged_index = None
         elif self._state.leader is not None and leader_commit_index is not None:
             self._look_at_own_lag(leader_commit_index, now_s)
 
@@ -93,7 +95,7 @@ class ProgressWatch:
             is_current = self._state.applied_index >= commit_index or now_s - self._goal_s < _BEHIND_S
             if self._catch_up_s is not None and is_current:
                 self._events.note("caught_up", f"has caught up after {now_s - self._catch_up_s:.2f} s")
-                self._catch_up_s = None
+                self._catch_up_s = self._logged_index = None
             self._goal, self._goal_s = commit_index, now_s
         elif self._catch_up_s is None and now_s - self._goal_s > _BEHIND_S:
             self._catch_up_s = self._progress_due_s = now_s
@@ -103,10 +105,14 @@ class ProgressWatch:
     def _log_progress(self, commit_index: int, now_s: float) -> None:
         assert self._catch_up_s is not None
         self._progress_due_s = now_s + min(_PROGRESS_MAX_S, max(_PROGRESS_MIN_S, now_s - self._catch_up_s))
-        text = f"is catching up: it has applied {self._state.applied_index:,} of {commit_index:,} entries"
+        applied = f"it has applied {self._state.applied_index:,} of {commit_index:,} entries"
+        text = f"is catching up: {applied}"
         if self._snapshots is not None and (offer := self._snapshots.fetcher.offer) is not None:
             fetcher = self._snapshots.fetcher
             left_bytes = sum(one.size_max - one.have_bytes for one in fetcher.downloads)
             left_bytes += sum(file.size_bytes for file in fetcher.lacking)
             text += f", and is fetching the snapshot of entry {offer.index:,} ({left_bytes / 1e6:,.1f} MB to go)"
+        elif self._state.applied_index == self._logged_index:
+            text = f"is behind, and makes no progress: {applied}. Check that it can reach the leader, and its disk"
+        self._logged_index = self._state.applied_index
         self._events.note("catching_up", text)

@@ -144,11 +144,13 @@ class EndpointFollower:
         else:
             is_new = not position.progress.cursor
             position.follow(record)
-            if is_new and self._endpoint.after not in ("end", record.progress.cursor):
-                self._warn_of_earlier_events()
+            ignores_after = is_new and self._endpoint.after not in ("end", record.progress.cursor)
             if record.is_held and not position.is_mine:
-                self._become("standing by", sender=record.holder)
+                note = {"note": "`after` is not used: the sender's position counts"} if ignores_after else {}
+                self._become("standing by", sender=record.holder, **note)
             else:
+                if ignores_after:
+                    self._warn_of_earlier_events()
                 position.hurry()
 
     def _warn_of_earlier_events(self) -> None:

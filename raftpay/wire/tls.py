@@ -32,7 +32,10 @@ _EXPIRED_S_MAX: Final = 86_400
 
 # This maps OpenSSL's error names to explanations for operators.
 _REASONS: Final = {
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side wants a certificate, and was shown none",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
+        "the other side wants a certificate, and was shown none. A cluster takes tokens only once it has granted one, "
+        "in `raftpay found` or `raftpay access add`"
+    ),
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
     "TLSV1_ALERT_UNKNOWN_CA": "the other side does not know the CA of our certificate",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "our certificate has expired",

@@ -114,6 +114,23 @@ def test_a_catch_up_is_logged_with_its_progress_at_growing_intervals(taken: Take
     assert last.startswith("has caught up after 20.")
 
 
+def test_a_node_that_hears_the_leader_but_cannot_answer_does_not_claim_to_catch_up(taken: Taken, lab: Lab) -> None:
+    lab.elect("n1")
+    lab.kill("n3")
+    lab.start("n3")
+    lab.connect_all()
+    lab.disconnect("n3", "n1")
+    taken()
+
+    for _ in range(10):
+        assert lab.propose(b"missed")
+        lab.run_s(1)
+
+    _, *later = (line for line in taken() if "it has applied" in line)
+    assert later
+    assert all(line.startswith("is behind, and makes no progress") for line in later)
+
+
 def test_a_flood_of_events_is_counted_instead_of_logged(taken: Taken, lab: Lab) -> None:
     engine = lab.elect("n1")
     lab.clock.now_s += BURST_LINES / LINES_PER_S

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import re
 import shutil
 import time
@@ -12,6 +13,7 @@ from raftpay import Account, AsyncClient, Transfer
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import ConfigError, CursorLost, Rejected
+from raftpay.log import LineFormatter
 from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import ClusterLease, RelayProgress, RelayReply, RelayReport
 from raftpay.relay.position import EndpointPosition, sending_time_s
@@ -151,6 +153,25 @@ def test_a_new_folder_goes_on_and_warns_of_the_earlier_events(tmp_path, caplog):
             assert caplog.text.count("raftpay relay replay webhook.shop") == 1
 
     run_scenario(scenario)
+
+
+def test_a_new_relay_that_only_stands_by_gives_no_warning(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "raftpay.relay")
+
+    async def scenario():
+        async with (
+            with_shop(tmp_path) as ledger,
+            Receiver() as shop,
+            relaying(ledger.admin, tmp_path / "first", shop.table()),
+        ):
+            await shop.wait("funds")
+            async with relaying(ledger.admin, tmp_path / "second", shop.table()):
+                await until(lambda: "standing by" in caplog.text)
+
+    run_scenario(scenario)
+
+    assert "NOT sent again" not in caplog.text
+    assert any("`after` is not used" in LineFormatter().format(one) for one in caplog.records)
 
 
 def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path):

@@ -135,7 +135,7 @@ def older_tls(folder: Path) -> OutgoingTls:
 @pytest.mark.parametrize(
     ("make_call", "told_the_caller", "told_the_log"),
     [
-        (no_certificate, "wants a certificate", "it showed no certificate"),
+        (no_certificate, "wants a certificate.*raftpay found", "it showed no certificate"),
         (of_another_cluster, "does not know the CA", "self-signed|unable to get local issuer"),
         (lambda folder: client_tls(folder / "client-late.crt"), "our certificate has expired", "has expired"),
         (older_tls, "another version of TLS", "an older TLS"),
