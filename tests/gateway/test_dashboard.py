@@ -13,6 +13,7 @@ from selenium.webdriver.common.by import By
 from raftpay import AsyncClient, Client
 from raftpay.gateway import server
 from raftpay.gateway.gateway import GatewayOptions
+from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.protocol.relays import RelayProgress, RelayReport
@@ -167,6 +168,23 @@ def test_the_faults_of_each_node_are_in_one_menu(up, page):
     press(page, Keys.ENTER)
 
     assert [button.get_attribute("aria-label")[-2:] for button in shown_buttons()] == ["n1"] * 10
+
+
+def test_the_nodes_are_grouped_by_zone(page, tmp_path):
+    zones = {"n1": "paris", "n2": "lille", "n3": "paris"}
+
+    with LocalCluster(tmp_path, zones=zones) as cluster, in_thread(GatewayOptions(cluster.addresses)) as web:
+        page.get(web.url)
+        page.leader()
+        assert page.texts("#node-list h3, #node-list b") == ["paris", "n1", "n3", "lille", "n2"]
+        assert page.texts("#ring .name") == ["n1", "n3", "n2"]
+        assert page.texts("#ring .zone") == ["paris", "paris", "lille"]
+        assert "colour-2" in page.one('[data-node="n3"]').get_attribute("class")
+
+        cluster.kill("n2")
+
+        page.wait_for_text("#node-list .zone.down", "0 of 1 up")
+        page.get("about:blank")
 
 
 def test_a_foreign_page_cannot_press_the_buttons(up):

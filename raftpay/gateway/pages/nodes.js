@@ -1,4 +1,4 @@
-// The nodes, as a picture and as a list. Each has a colour, which the charts use too.
+// The nodes, as a picture and as a list, grouped by zone. Each has a colour, which the charts use too.
 
 import { byId, count, element, shape, show, write } from "./elements.js";
 import { nodeButtons } from "./tester.js";
@@ -10,13 +10,13 @@ const CROWN = "M-11 0-13-13-6-7 0-16 6-7 13-13 11 0z";
 export const colourOf = (index) => `colour-${index % 5}`;
 
 // kind: leader, follower (or candidate), down, or unknown.
-function describe(name, seen, testing, isKnown) {
+function describe(name, colour, seen, testing, isKnown) {
   const node = seen?.cluster.nodes.find((one) => one.name === name);
   const process = testing?.nodes.find((one) => one.name === name);
   const finding = seen?.diagnosis.findings.find((one) => one.node === name);
   const cutTo = (testing?.cuts ?? []).filter(([sender]) => sender === name).map(([, receiver]) => receiver);
   const cut = cutTo.length ? `cannot reach ${cutTo.join(", ")}` : "";
-  const about = { name, process, cutTo, details: [node?.zone, cut, process?.sickness].filter(Boolean) };
+  const about = { name, colour, zone: node?.zone ?? "", process, cutTo, details: [cut, process?.sickness].filter(Boolean) };
   if (!isKnown || !node) return { ...about, kind: "unknown", role: "unknown" };
   const down = { ...about, kind: "down", details: node.is_spare ? ["spare", ...about.details] : about.details };
   if (process && process.state !== "running") return { ...down, role: process.state };
@@ -45,7 +45,7 @@ function drawRing(nodes) {
     const kinds = [one.kind, other.kind];
     const isCut = one.cutTo.includes(other.name) || other.cutTo.includes(one.name);
     const kind = isCut ? "cut blocked" : kinds.includes("down") ? "cut" : kinds.includes("leader") ? "led" : "";
-    const colour = colourOf(one.kind === "leader" ? first : second);
+    const colour = (one.kind === "leader" ? one : other).colour;
     const [from, to] = [places[first], places[second]];
     return shape("line", { class: `link ${kind} ${colour}`, x1: from.x, y1: from.y, x2: to.x, y2: to.y });
   }));
@@ -54,13 +54,14 @@ function drawRing(nodes) {
     const side = x < MIDDLE - 1 ? -1 : 1;
     const label = { x: side * (RADIUS + 13), "text-anchor": side < 0 ? "end" : "start" };
     return shape(
-      "g", { class: `node ${node.kind} ${colourOf(index)}`, transform: `translate(${x} ${y})` },
+      "g", { class: `node ${node.kind} ${node.colour}`, transform: `translate(${x} ${y})` },
       shape("circle", { class: "halo", r: RADIUS + 7 }),
       shape("circle", { class: "disc", r: RADIUS }),
       shape("path", { class: "crown", d: CROWN, transform: `translate(0 ${-RADIUS - 4})` }),
       shape("text", { class: "name", y: 6 }, node.name.length > 5 ? `…${node.name.slice(-4)}` : node.name),
       shape("text", { class: "role", y: node.cause ? -3 : 5, ...label }, node.role.split(",")[0]),
       shape("text", { class: "cause", y: 13, ...label }, causeInShort(node.cause)),
+      shape("text", { class: "zone", y: node.cause ? -18 : -10, ...label }, node.zone.length > 11 ? `${node.zone.slice(0, 10)}…` : node.zone),
     );
   });
   const terms = nodes.map((node) => node.term).filter(Boolean);
@@ -80,15 +81,29 @@ function rowOf(name) {
   return rows.get(name);
 }
 
+const headings = new Map();
+
+function headingOf(zone, nodes) {
+  if (!headings.has(zone)) headings.set(zone, element("li", {}, element("h3", {}, zone || "no zone"), element("span", { class: "quiet" })));
+  const heading = headings.get(zone);
+  const up = nodes.filter((node) => node.kind !== "down").length;
+  heading.className = up ? "zone" : "zone down";
+  write(heading.lastChild, nodes.some((node) => node.kind === "unknown") ? "" : `${up} of ${nodes.length} up`);
+  return heading;
+}
+
 export function drawNodes(seen, testing, isKnown) {
   const names = (seen?.cluster.nodes ?? testing?.nodes ?? []).map((node) => node.name);
-  const nodes = names.map((name) => describe(name, seen, testing, isKnown));
-  drawRing(nodes);
+  const nodes = names.map((name, index) => describe(name, colourOf(index), seen, testing, isKnown));
+  const zones = [...new Set(nodes.map((node) => node.zone))].map((zone) => [zone, nodes.filter((node) => node.zone === zone)]);
+  drawRing(zones.flatMap(([, members]) => members));
+  const hasZones = nodes.some((node) => node.zone);
+  const shown = zones.flatMap(([zone, members]) => [...(hasZones ? [headingOf(zone, members)] : []), ...members.map((node) => rowOf(node.name).whole)]);
   const list = byId("node-list");
-  if ([...list.children].map((row) => row.dataset.node).join() !== names.join()) list.replaceChildren(...names.map((name) => rowOf(name).whole));
-  nodes.forEach((node, index) => {
+  if (shown.length !== list.children.length || shown.some((row, index) => row !== list.children[index])) list.replaceChildren(...shown);
+  nodes.forEach((node) => {
     const row = rowOf(node.name);
-    row.whole.className = `${node.kind} ${colourOf(index)}`;
+    row.whole.className = `${node.kind} ${node.colour}`;
     write(row.role, node.role);
     write(row.details, node.details.join(" · "));
     row.details.title = row.details.textContent;
