@@ -8,9 +8,12 @@ The contestants take short turns, so that a drifting machine treats them alike:
 
 `payer` is one caller's transfers, alone and beside 64 readers of the last 20. `cards` is batches of holds and of their
 captures, against batches of ordinary transfers. `empty` is a route that does nothing. Only on request: `quiet_account`
-has one old payment, and `cold_last_20` evicts the page cache before each query.
+has one old payment.
 
-A default run takes about five minutes. On a busy machine, trust only the processor times.
+`python` and `postgres` also make each read of history cold: their own files are then dropped from the page cache ten
+times a second, and PostgreSQL's buffers are as small as a raftpay node's cache.
+
+A default run takes about seven minutes. On a busy machine, trust only the processor times.
 """
 
 import argparse
@@ -25,28 +28,31 @@ from typing import Final
 from bench.postgres import database, report
 from bench.postgres.contestants import ByPgbench, ByPython, ByWrk, Contestant, Deployment, Order
 from bench.postgres.processes import SOURCE, processor_s
-from bench.postgres.report import Figures, Key
+from bench.postgres.report import COLD, HISTORY, Figures, Key
 from bench.postgres.requests import REQUESTS
 
 # A shape is the requests that are sent at the same time, each with its number of callers. The first is measured.
 SHAPES: Final = {
     **{name: [(name, request.callers)] for name, request in REQUESTS.items()},
+    **{COLD + name: [(name, REQUESTS[name].callers)] for name in HISTORY},
     "payer": [("transfer", 1)],
     "payer_beside_readers": [("transfer", 1), ("last_20", 64)],
 }
 # The shapes of a group are compared with each other, so their turns alternate. Writes come last.
 GROUPS: Final = {
     **{name: [name] for name, request in REQUESTS.items() if request.is_read and name != "empty"},
+    **{name: [name, COLD + name] for name in HISTORY},
     "payer": ["payer", "payer_beside_readers"],
     "transfer": ["empty", "transfer"],
     "transaction": ["transaction"],
     "cards": ["ordinary", "cards"],
 }
-ON_REQUEST: Final = ("quiet_account", "cold_last_20")
+ON_REQUEST: Final = ("quiet_account",)
 CONTESTANTS: Final = ("python", "python-tls", "http", "http-tls", "postgres")
 # Servers that together use less than this share of a core have finished the work that a turn left them.
 QUIET_SHARE: Final = 0.15
 QUIET_EVERY_S: Final = 0.1
+EVICT_EVERY_S: Final = 0.1
 
 
 def wait_quiet(pids: Sequence[int], *, seconds_max: float) -> None:
@@ -60,12 +66,17 @@ def wait_quiet(pids: Sequence[int], *, seconds_max: float) -> None:
 
 def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figures) -> None:
     """Let a contestant send a shape's requests for some seconds, and add the result to `figures`."""
+    if is_cold := shape.startswith(COLD):
+        contestant.evict()
     begin_s = time.time() + contestant.warm_up_s
     with contextlib.ExitStack() as stack:
-        orders = [Order(request, callers, begin_s, begin_s + seconds) for request, callers in SHAPES[shape]]
+        orders = [Order(request, callers, begin_s, begin_s + seconds, is_cold) for request, callers in SHAPES[shape]]
         senders = [stack.enter_context(contestant.sending(order)) for order in orders]
         processes = {"sender": [senders[0].pid], **contestant.servers} if len(senders) == 1 else {}
         for sign, time_s in ((-1, begin_s), (1, begin_s + seconds)):
+            while is_cold and time.time() < time_s:
+                contestant.evict()
+                time.sleep(max(0, min(EVICT_EVERY_S, time_s - time.time())))
             time.sleep(max(0, time_s - time.time()))
             figures.processor_s.update({name: sign * sum(map(processor_s, pids)) for name, pids in processes.items()})
         (count, took_s, median_s), *others = [sender.finish() for sender in senders]
@@ -79,6 +90,8 @@ def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figur
 def takes_part(name: str, contestant: Contestant, shape: str) -> bool:
     requests = [request for request, _ in SHAPES[shape]]
     if name.endswith("-large") and (shape == "empty" or not REQUESTS[requests[0]].is_read):
+        return False
+    if shape.startswith(COLD) and (name.startswith("http") or "-tls" in name):
         return False
     return all(map(contestant.can_send, requests))
 
@@ -129,7 +142,8 @@ def run(given: argparse.Namespace) -> None:
             for number in range(given.rounds):
                 for deployment in deployments if group == "payer" or REQUESTS[group].is_read else ():
                     deployment.read_index()
-                for shape, name in keys[:: -1 if number % 2 else 1]:
+                # Cold turns come last, because they undo `read_index`.
+                for shape, name in sorted(keys[:: -1 if number % 2 else 1], key=lambda key: key[0].startswith(COLD)):
                     take_turn(contestants[name], shape, given.seconds, found.setdefault((shape, name), Figures()))
             for key in keys:
                 report.print_figures(key, found[key])

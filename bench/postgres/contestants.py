@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 
 from bench.cluster import loaded_cluster
 from bench.postgres.database import Database
-from bench.postgres.processes import find_program, running
+from bench.postgres.processes import evict, find_program, running
 from bench.postgres.requests import REQUESTS
 from raftpay import Client, new_id
 from raftpay.admin.certificates import make_gateway_certificate
@@ -42,6 +42,7 @@ class Order:
     callers: int
     begin_s: float
     end_s: float
+    is_cold: bool
 
 
 @dataclass(frozen=True)
@@ -63,6 +64,9 @@ class Contestant(Protocol):
     def can_send(self, request: str) -> bool: ...
 
     def sending(self, order: Order) -> contextlib.AbstractContextManager[Sending]: ...
+
+    def evict(self) -> None:
+        """Drop the files that its queries read from the page cache."""
 
 
 class PythonClient:
@@ -127,10 +131,13 @@ class Deployment:
     def _start_client(self) -> PythonClient:
         return PythonClient(self._start(_HERE / "python_client.py", self._config_path, json.dumps(self.sizes)))
 
+    def index_files(self) -> Iterator[Path]:
+        return self.folder.glob("*/index/*")
+
     def read_index(self) -> None:
         """Have the kernel read the files that queries use. Some machines evict idle pages within a minute."""
         room = bytearray(1 << 18)
-        for path in self.folder.glob("**/index/*"):
+        for path in self.index_files():
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 while file.readinto(room):
                     continue
@@ -145,10 +152,14 @@ class ByPython:
     def can_send(self, request: str) -> bool:
         return REQUESTS[request].has_python
 
+    def evict(self) -> None:
+        evict(self._deployment.index_files())
+
     @contextlib.contextmanager
     def sending(self, order: Order) -> Iterator[Sending]:
         client = self._deployment.payer if order.callers == 1 else self._deployment.others
-        client.tell(**vars(order), times=self._deployment.times)
+        span = {"begin_s": order.begin_s, "end_s": order.end_s}
+        client.tell(request=order.request, callers=order.callers, **span, times=self._deployment.times)
         yield Sending(client.process.pid, lambda: tuple(client.answer()))
 
 
@@ -161,6 +172,9 @@ class ByWrk:
 
     def can_send(self, request: str) -> bool:
         return bool(REQUESTS[request].lua)
+
+    def evict(self) -> None:
+        evict(self._deployment.index_files())
 
     @contextlib.contextmanager
     def sending(self, order: Order) -> Iterator[Sending]:
@@ -191,9 +205,13 @@ class ByPgbench:
 
     def __init__(self, database: Database, sizes: dict[str, int]) -> None:
         self._database, self._sizes, self.servers = database, sizes, {"servers": database.pids}
+        self._cold_port, self._cold_files = database.start_cold_copy()
 
     def can_send(self, request: str) -> bool:
         return bool(REQUESTS[request].sql)
+
+    def evict(self) -> None:
+        evict(self._cold_files)
 
     @contextlib.contextmanager
     def sending(self, order: Order) -> Iterator[Sending]:
@@ -219,6 +237,6 @@ class ByPgbench:
             *("--log", f"--log-prefix={script.with_suffix('')}-log"),
             *(f"--define={name}={value}" for name, value in self._sizes.items()),
         ]
-        environment = self._database.environment
+        environment = self._database.environment | ({"PGPORT": str(self._cold_port)} if order.is_cold else {})
         with running(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment) as pgbench:
             yield Sending(pgbench.pid, finish)

@@ -1,4 +1,7 @@
-"""Runs a PostgreSQL primary and two standbys on free loopback ports. A commit waits for the disk of one standby."""
+"""Runs a PostgreSQL primary and two standbys on free loopback ports. A commit waits for the disk of one standby.
+
+PostgreSQL cannot be told to empty its buffers. So cold reads go to a fourth server, a copy with few buffers.
+"""
 
 import contextlib
 import os
@@ -13,9 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.postgres.processes import find_program, running
+from raftpay.history.index.read_cache import CACHE_BYTES
 from raftpay.local.ports import LOOPBACK, free_ports
 
 _READY_S_MAX: Final = 60
+# No file of PostgreSQL's own catalog is larger.
+_CATALOG_BYTES: Final = 1 << 20
 _SETTINGS: Final = f"""
 listen_addresses = '{LOOPBACK}'
 unix_socket_directories = ''
@@ -29,11 +35,11 @@ jit = off
 
 
 class Database:
-    """The three servers, whose data and logs are in `folder`. Use `started` to get one."""
+    """The servers, whose data and logs are in `folder`. Use `started` to get one."""
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         self.folder, self._stack = folder, stack
-        self._ports = free_ports(3)
+        self._ports = free_ports(4)
         self.pids: list[int] = []
         # Other users of this machine can reach the ports, so there is a password. No PG… variable of the user's counts.
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")} | {
@@ -91,11 +97,17 @@ class Database:
                 sys.exit("PostgreSQL's standbys have not joined the quorum")
             time.sleep(0.05)
 
-    def _start_server(self, number: int) -> None:
+    def start_cold_copy(self) -> tuple[int, list[Path]]:
+        """Start a copy whose buffers are as large as a raftpay node's cache. Return its port and its large files."""
+        self.run("pg_basebackup", "--checkpoint=fast", "--pgdata=3")
+        self._start_server(3, f"--shared_buffers={CACHE_BYTES}B", "--synchronous_standby_names=")
+        return self._ports[3], [path for path in self.folder.glob("3/base/*/*") if path.stat().st_size > _CATALOG_BYTES]
+
+    def _start_server(self, number: int, *settings: str) -> None:
         log, port = self.folder / f"{number}.log", self._ports[number]
         with log.open("w") as file:
             # SIGQUIT makes the server end its own children, and stop without a checkpoint.
-            command = [self.program("postgres"), "-D", number, "-p", port]
+            command = [self.program("postgres"), "-D", number, "-p", port, *settings]
             server = self._stack.enter_context(running(command, signal.SIGQUIT, stderr=file, **self._as_owner))
         self.pids.append(server.pid)
         ends_s = time.monotonic() + _READY_S_MAX

@@ -1,4 +1,4 @@
-"""Finds, starts and ends the benchmark's programs, and reads the processor time that they have used."""
+"""Finds, starts and ends the benchmark's programs, reads their processor time, and evicts their files."""
 
 import contextlib
 import os
@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,6 +46,13 @@ def running(
                 process.wait(_STOP_S_MAX)
             except subprocess.TimeoutExpired:
                 process.kill()
+
+
+def evict(paths: Iterable[Path]) -> None:
+    """Drop these files, and no others, from the kernel's page cache."""
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def processor_s(pid: int) -> float:

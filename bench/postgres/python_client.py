@@ -4,7 +4,6 @@ It also runs with the code of other releases, so it uses only what is public in 
 """
 
 import asyncio
-import contextlib
 import gc
 import json
 import os
@@ -34,8 +33,8 @@ def old_id(number: int) -> str:
 class Wallets:
     """Accounts that pay each other at random. Each request of requests.py is a method, which checks its answer."""
 
-    def __init__(self, client: AsyncClient, folder: Path, *, accounts: int, transfers: int) -> None:
-        self._client, self._folder, self._transfers = client, folder, transfers
+    def __init__(self, client: AsyncClient, *, accounts: int, transfers: int) -> None:
+        self._client, self._transfers = client, transfers
         self._names, self._random = [f"w:{number}" for number in range(accounts)], random.Random().random
         # Times at which the history was growing.
         self.times: list[int] = []
@@ -82,8 +81,6 @@ class Wallets:
             if not missing or not cursor:
                 return
 
-    cold_last_20 = last_20
-
     def quiet_account(self) -> Awaitable[None]:
         return self.last_20("w:quiet")
 
@@ -107,11 +104,11 @@ class Wallets:
     cards = ordinary
 
     def prepare(self, request: str) -> None:
-        """Do what a request with a single caller needs beforehand."""
+        """Build the next batch of a bulk request."""
         stem = new_id()[:-4]
         if request == "ordinary":
             self._batch = [self._payment(f"{stem}{number:04}") for number in range(BATCH)]
-        elif request == "cards":
+        else:
             # Each hold is captured by the next batch. A capture names its accounts, as a limited token requires.
             post, pending = TransferFlag.POST_PENDING.value, TransferFlag.PENDING.value
             captures = [
@@ -121,22 +118,17 @@ class Wallets:
             count = BATCH // 2 if captures else BATCH
             self._holds = [self._payment(f"{stem}{number:04}", pending) for number in range(BATCH - count, BATCH)]
             self._batch, self._holds = captures + self._holds, self._holds[: BATCH // 2]
-        elif request == "cold_last_20":
-            for path in self._folder.glob("**/index/*"):
-                with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     async def turn(self, *, request: str, callers: int, begin_s: float, end_s: float, times: list[int]) -> list[float]:
         """Repeat a request until `end_s`. Returns the count from `begin_s` on, the seconds for it, and the median."""
         ask: Callable[[], Awaitable[None]] = getattr(self, request)
         self.times, waits, clock = times, list[float](), time.time
         is_bulk = request in ("ordinary", "cards")
-        needs_preparing = is_bulk or request == "cold_last_20"
 
         async def repeat() -> None:
             now_s = clock()
             while now_s < end_s or not waits:
-                if needs_preparing:
+                if is_bulk:
                     self.prepare(request)
                     now_s = clock()
                 await ask()
@@ -145,7 +137,7 @@ class Wallets:
                     waits.append(now_s - sent_s)
 
         await asyncio.gather(*(repeat() for _ in range(callers)))
-        seconds = sum(waits) if needs_preparing else end_s - begin_s
+        seconds = sum(waits) if is_bulk else end_s - begin_s
         return [len(waits) * (BATCH if is_bulk else 1), seconds, statistics.median(waits)]
 
 
@@ -154,7 +146,7 @@ async def obey(config_path: Path, token: str, sizes: dict[str, int]) -> None:
     async with AsyncClient(
         config.client_addresses, deadline_s=120, certificate=config.certificate, token=token
     ) as client:
-        wallets = Wallets(client, config_path.parent, **sizes)
+        wallets = Wallets(client, **sizes)
         # A client sends its lookups to a random node until a write has shown it the leader, and a follower answers
         # them with fewer messages. Write first, or the ratios would depend on that chance.
         assert await client.create_accounts([Account("w:first", "EUR", flags=NO_OVERDRAFT)])

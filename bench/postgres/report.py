@@ -8,8 +8,9 @@ from typing import Final
 
 PROCESSES: Final = ("sender", "gateway", "servers")
 LATENCIES: Final = ("payer", "payer_beside_readers")
-_HISTORY: Final = ("last_20", "old_transfer", "past_balance")
-_AIMS_AGAINST_POSTGRES: Final = {"last_20": 0.7, "balance": 1.3}
+HISTORY: Final = ("last_20", "old_transfer", "past_balance")
+COLD: Final = "cold_"
+_AIMS_AGAINST_POSTGRES: Final = {("last_20", "python"): 1.3, ("balance", "python"): 1.3, ("balance", "http"): 0.7}
 
 
 @dataclass
@@ -64,10 +65,12 @@ def _comparisons(keys: list[Key]) -> Iterator[tuple[str, Key, Key, float | None]
     """Yield the heading, the two sides and the aim of each ratio that may be of interest."""
     for shape, name in keys:
         if name in ("python", "http"):
-            aim = _AIMS_AGAINST_POSTGRES.get(shape) if name == "python" else None
-            yield "against PostgreSQL", (shape, name), (shape, "postgres"), aim
+            yield "against PostgreSQL", (shape, name), (shape, "postgres"), _AIMS_AGAINST_POSTGRES.get((shape, name))
+        if shape.startswith(COLD):
+            aim = 0.6 if (shape, name) == ("cold_old_transfer", "python") else None
+            yield "from the disk, against from the page cache", (shape, name), (shape.removeprefix(COLD), name), aim
         if name.endswith("-large"):
-            aim = 0.7 if shape in _HISTORY else None
+            aim = 0.7 if shape in HISTORY else None
             yield "the large ledger against the small", (shape, name), (shape, name.removesuffix("-large")), aim
         if name.endswith("-tls"):
             aim = None if shape == "empty" or shape in LATENCIES else 0.8

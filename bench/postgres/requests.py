@@ -49,7 +49,6 @@ REQUESTS: Final = {
         ORDER BY time DESC LIMIT 1""",
     ),
     "quiet_account": Request('get("/v1/accounts/w:quiet/transfers?limit=20&newest_first=true")'),
-    "cold_last_20": Request(callers=1),
     "transfer": Request(
         'put("/v1/transfers/", leg())', f"{_pair(0)}SELECT transfer({_NEW_ID}, :debit0, :credit0, 1)", is_read=False
     ),
