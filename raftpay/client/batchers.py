@@ -257,10 +257,6 @@ class Batcher(ABC, Generic[ResultsT]):
         return call
 
     @property
-    def has_calls(self) -> bool:
-        return bool(self._calls)
-
-    @property
     def _active_count(self) -> int:
         """The number of requests that count towards the limit on requests in flight."""
         return len(self._in_flight) - len(self._set_aside)

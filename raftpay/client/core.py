@@ -11,7 +11,6 @@ import random
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from operator import attrgetter
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypedDict
@@ -113,7 +112,7 @@ class ClientSession:
         self.connections.on_greeting = partial(router.follow, self.connections.known.clusters)
         self.connections.on_greeting()
         self.leader_probe: Final = LeaderProbe(self.connections, router)
-        self.discovery: Final = NodeDiscovery(zone, self.connections, router, self._is_writing)
+        self.discovery: Final = NodeDiscovery(zone, self.connections, router)
         self.tail: Final = ChangeStreamReader(self.connections, router, self.discovery)
         self.batchers: Final = {
             creation.kind.name: creation.batcher(creation.kind.operation, self.connections, router, creation.in_doubt)
@@ -125,9 +124,6 @@ class ClientSession:
         # Close the session when the client is collected. A strong reference here would keep the whole loop alive.
         self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
         self.finalizer.atexit = False
-
-    def _is_writing(self) -> bool:
-        return any(map(attrgetter("has_calls"), self.batchers.values()))
 
     async def send(
         self, retry_state: RetryState, params: Params, deadline_s: float, *, is_spread: bool, is_grouped: bool

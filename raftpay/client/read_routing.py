@@ -9,8 +9,8 @@ A node is near if it is in the client's zone. While no node is known to be near,
 import asyncio
 import contextlib
 import random
-from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -31,10 +31,6 @@ QUIET_S: Final = 0.15
 LAG_S_MAX: Final = 0.5
 # Only queries with at least this deadline try a follower, so that there is time left to ask the leader afterwards.
 DEADLINE_S_MIN: Final = 2.0
-# While a write is under way, only this many queries get their replies in one iteration of the event loop, so that the
-# write's own reply need not wait for dozens of callers. No reply is held back for longer than HELD_S_MAX.
-REPLIES_PER_TURN: Final = 3
-HELD_S_MAX: Final = 0.005
 # At most this many grouped queries go to a follower in one write.
 GROUP_SIZE_MAX: Final = 32
 
@@ -43,13 +39,10 @@ _Ending = ReplyOrError | TimeoutError | None
 
 
 class FollowerReads:
-    """Sends queries to the least busy follower, and stops using followers that fail or lag.
+    """Sends queries to the least busy follower, and stops using followers that fail or lag."""
 
-    `is_writing` returns whether a call of this client is waiting for the results of a write.
-    """
-
-    def __init__(self, connections: ConnectionPool, rng: random.Random, is_writing: Callable[[], bool]) -> None:
-        self._connections, self._rng, self._is_writing = connections, rng, is_writing
+    def __init__(self, connections: ConnectionPool, rng: random.Random) -> None:
+        self._connections, self._rng = connections, rng
         self._loop = asyncio.get_running_loop()
         # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
@@ -59,8 +52,6 @@ class FollowerReads:
         self._deadlines = DeadlineTimer(self._expire_due)
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._have_answered: set[str] = set()
-        # The replies that are held back in favour of a write, each with the time at which it must be passed on.
-        self._held: deque[tuple[float, asyncio.Future[_Ending], ReplyOrError]] = deque()
 
     async def renew(self, addresses: Sequence[str]) -> None:
         """Probe the followers at these addresses, and from now on use those that keep up with the leader."""
@@ -94,7 +85,7 @@ class FollowerReads:
         try:
             method = retry_state.method_for(connection.epoch)
             coalesces = is_grouped or len(waiting) > 1
-            connection.request(method, params, partial(self._take_reply, answer), coalesces=coalesces)
+            connection.request(method, params, partial(_settle, answer), coalesces=coalesces)
             retry_state.sent()
             reply = await answer
         except ConnectionError:
@@ -116,23 +107,6 @@ class FollowerReads:
         for watch in watches:
             watch.cancel()
         await asyncio.gather(*watches, return_exceptions=True)
-
-    def _take_reply(self, answer: asyncio.Future[_Ending], reply: ReplyOrError) -> None:
-        if not self._held:
-            if not self._is_writing():
-                _settle(answer, reply)
-                return
-            self._loop.call_soon(self._pass_on_replies)
-        self._held.append((self._loop.time() + HELD_S_MAX, answer, reply))
-
-    def _pass_on_replies(self) -> None:
-        held, now_s = self._held, self._loop.time()
-        count = REPLIES_PER_TURN if self._is_writing() else len(held)
-        while held and (count > 0 or held[0][0] <= now_s):
-            _settle(*held.popleft()[1:])
-            count -= 1
-        if held:
-            self._loop.call_soon(self._pass_on_replies)
 
     def _try_join(self) -> Connection | None:
         """Return the connection that `_choose` returned last, if its queries are unwritten and have room for more."""
@@ -202,12 +176,12 @@ class NodeDiscovery:
     `zone` is "" if the client has none. If any node is in the zone, only followers in that zone are used.
     """
 
-    def __init__(self, zone: str, connections: ConnectionPool, router: Router, is_writing: Callable[[], bool]) -> None:
+    def __init__(self, zone: str, connections: ConnectionPool, router: Router) -> None:
         self._zone, self._connections, self._router = zone, connections, router
         self._loop = asyncio.get_running_loop()
         self._next_s = float("-inf")
         self._asking: asyncio.Task[None] | None = None
-        self.followers: Final = FollowerReads(connections, router.rng, is_writing)
+        self.followers: Final = FollowerReads(connections, router.rng)
         self._wants_followers = False
 
     def refresh(self, *, for_followers: bool = False) -> None:

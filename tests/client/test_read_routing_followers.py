@@ -5,10 +5,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftpay import AsyncClient, NotCommitted, Rejected, Transfer
+from raftpay import AsyncClient, NotCommitted, Rejected
 from raftpay.client import MemberInfo, MemberList
 from raftpay.client.core import QUERIES_IN_FLIGHT_MAX
-from raftpay.client.read_routing import GROUP_SIZE_MAX, REPLIES_PER_TURN
+from raftpay.client.read_routing import GROUP_SIZE_MAX
 from raftpay.client.record_client import RecordClient
 from tests.client.clock import run_unhurried
 from tests.client.peer import hang_up_before, peers, refuse, stay_silent
@@ -154,32 +154,5 @@ def test_a_gateway_sends_the_queries_of_one_iteration_to_one_follower_and_the_ne
                 counts.append(sorted(await shares(nodes, client, 0)))
 
             assert counts == [[0, 0, 10], [0, 10, 10], [0, 15, 10 + GROUP_SIZE_MAX]]
-
-    run_unhurried(test())
-
-
-@pytest.mark.parametrize("is_paid", [True, False])
-def test_the_reply_to_a_write_overtakes_those_to_queries_which_arrive_all_the_same(is_paid):
-    async def test():
-        async with cluster() as (nodes, client):
-            for node in nodes:
-                node.usual = stay_silent
-            ended = []
-            payment = asyncio.create_task(client.create_transfer(Transfer("t", "a", "b", 1)))
-            queries = [asyncio.create_task(client.balance_at("a", 1)) for _ in range(60)]
-            for task in (payment, *queries):
-                task.add_done_callback(ended.append)
-            for node, count in zip(nodes, (1, 30, 30), strict=True):
-                await node.wait_for_requests(count)
-
-            for arrival in (*nodes[1].arrivals, *nodes[2].arrivals):
-                arrival.answer_with(None)
-            await asyncio.wait(queries, return_when=asyncio.FIRST_COMPLETED)
-            if is_paid:
-                nodes[0].arrivals[0].answer_with((1, bytes(1)))
-                await payment
-                assert ended.index(payment) <= 10 * REPLIES_PER_TURN
-            assert await asyncio.gather(*queries) == [None] * 60
-            payment.cancel()
 
     run_unhurried(test())
