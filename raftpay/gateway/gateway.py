@@ -25,7 +25,6 @@ from raftpay.gateway.limits import UNSCHEDULED_MAX, ConnectionsByToken, Limits, 
 from raftpay.gateway.losses import add_loss_time
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
-from raftpay.gateway.read_pacer import ReadPacer
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
 from raftpay.gateway.request_log import REQUEST_ID, RequestLog
 from raftpay.gateway.routes import (
@@ -136,10 +135,6 @@ class Gateway:
     def _time(self) -> TokenScheduler:
         return TokenScheduler()
 
-    @cached_property
-    def _pacer(self) -> ReadPacer:
-        return ReadPacer()
-
     async def _answer(self, request: web.BaseRequest, path: str, request_id: str) -> web.StreamResponse:
         method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
@@ -164,14 +159,11 @@ class Gateway:
             if not self._requests.try_add(token, 1, self.options.limits.connections_max):
                 raise _busy()
             try:
-                if is_paced := lineage is None and self._pacer.is_pacing:
-                    await self._pacer.wait_turn(token)
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )
                 is_scheduled = has_tokens and not (route.is_lookup and self._requests.total <= UNSCHEDULED_MAX)
-                shared = self._time.run(token, work) if is_scheduled else work
-                return await (self._pacer.measure(shared) if is_paced else shared)
+                return await (self._time.run(token, work) if is_scheduled else work)
             finally:
                 self._requests.add(token, -1)
         except ClientError as error:
@@ -288,7 +280,6 @@ class Gateway:
         A write with a Raftpay-Lineage header is never retried, because its caller wants to learn of the restore.
         `has_writer` says that the call has the client for ordinary writes to this lineage already.
         """
-        self._pacer.note_write()
         try:
             call.headers[LINEAGE] = str(lineage)
             if call.is_repeat or not has_writer:

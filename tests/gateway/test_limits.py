@@ -17,7 +17,6 @@ from raftpay.gateway.authentication import Logins
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.limits import Limits, TokenScheduler
 from raftpay.gateway.problems import ProblemError
-from raftpay.gateway.read_pacer import ReadPacer
 from raftpay.protocol import Role
 from tests.gateway.web import in_thread
 
@@ -127,26 +126,22 @@ def test_a_token_with_much_work_waits_for_another():
     assert done.index("modest") < 9
 
 
-def test_reads_are_paced_after_a_write_and_lookups_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatch):
-    passed, wait_turn, run = [], ReadPacer.wait_turn, TokenScheduler.run
-    monkeypatch.setattr(ReadPacer, "wait_turn", lambda *given: passed.append("pacer") or wait_turn(*given))
-    monkeypatch.setattr(TokenScheduler, "run", lambda *given: passed.append("scheduler") or run(*given))
-    monkeypatch.setattr("raftpay.gateway.read_pacer.PAYING_S", 3600)
+def test_lookups_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatch):
+    scheduled, run = [], TokenScheduler.run
+    monkeypatch.setattr(TokenScheduler, "run", lambda *given: scheduled.append(True) or run(*given))
 
-    def passes(method, path, body=None, *, status):
-        passed.clear()
+    def is_scheduled(method, path, body=None, *, status):
+        scheduled.clear()
         assert web(method, path, body).status == status
-        return passed
+        return bool(scheduled)
 
     with limited(secure_cluster) as (web, _):
-        web.token = admin.add_access("paced", Role.PAYER)
-        assert passes("GET", "/v1/accounts/paced", status=404) == []
-        assert passes("PUT", "/v1/accounts/paced", {"currency": "EUR"}, status=201) == ["scheduler"]
-        assert passes("PUT", "/v1/accounts/paced", {"currency": "EUR"}, status=200) == ["scheduler"]
-        assert passes("GET", "/v1/accounts/paced", status=200) == ["pacer"]
-        assert passes("GET", "/v1/accounts/unknown/transfers", status=404) == ["pacer", "scheduler"]
+        web.token = admin.add_access("quick", Role.PAYER)
+        assert is_scheduled("PUT", "/v1/accounts/quick", {"currency": "EUR"}, status=201)
+        assert is_scheduled("GET", "/v1/accounts/unknown/transfers", status=404)
+        assert not is_scheduled("GET", "/v1/accounts/quick", status=200)
         monkeypatch.setattr("raftpay.gateway.gateway.UNSCHEDULED_MAX", 0)
-        assert passes("GET", "/v1/accounts/paced", status=200) == ["pacer", "scheduler"]
+        assert is_scheduled("GET", "/v1/accounts/quick", status=200)
 
 
 def log_in_all(requests):
