@@ -12,6 +12,7 @@ from msgspec import Struct, msgpack
 
 from raftpay.client.async_client import AsyncClient
 from raftpay.client.batchers import LINGER_EVENTS_MAX, BatchedCall, CallResults, LingerBatcher, SharedRequest, Spans
+from raftpay.client.core import ClientSession
 from raftpay.client.creation import check_known
 from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
 from raftpay.client.reports import check_closed
@@ -147,6 +148,10 @@ class RecordClient(AsyncClient):
         accounts._outcomes = partial(_outcomes_of, accounts.kind.results)
         transfers._outcomes = partial(_outcomes_of, transfers.kind.results)
         transactions._outcomes = _TransactionsWithRecords
+
+    def _open_session(self) -> ClientSession:
+        # A gateway's client stays in one process and on one loop. Checking that costs each call two system calls.
+        return self._session or super()._open_session()
 
     async def balance_with_currency(self, account_id: str, time: int) -> tuple[BalanceRecord | None, str]:
         """Return what `balance_at` does, and the account's currency. That is "" if the node did not include it."""

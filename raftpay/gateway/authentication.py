@@ -24,10 +24,11 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import Final
 from weakref import WeakValueDictionary
 
-from aiohttp import HttpVersion10, hdrs, web
+from aiohttp import HttpVersion10, hdrs
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError, Rejected
+from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import header_names
@@ -37,7 +38,7 @@ _BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
 
 
-def token_of(request: web.BaseRequest) -> str:
+def token_of(request: HttpRequest) -> str:
     found = _BEARER.fullmatch(request.headers.get(hdrs.AUTHORIZATION, ""))
     if found is None:
         raise problem("token", "expected the header `Authorization: Bearer TOKEN`. `raftpay access add` makes a token")
@@ -50,7 +51,7 @@ def _is_local(host: str) -> bool:
     return found is not None and is_loopback(found[1] or found[2])
 
 
-def _check_local(request: web.BaseRequest) -> None:
+def _check_local(request: HttpRequest) -> None:
     headers = request.headers
     host = headers.get(hdrs.HOST, "localhost").lower()
     if not _is_local(host):
@@ -60,7 +61,7 @@ def _check_local(request: web.BaseRequest) -> None:
             "tokens, so it serves only programs on this machine",
         )
     origin = headers.get(hdrs.ORIGIN)
-    is_foreign = origin is not None and origin.lower() != f"{request.scheme}://{host}"
+    is_foreign = origin is not None and origin.lower() != f"{request.connection.scheme}://{host}"
     # Browsers fetch images and scripts without an Origin, so check Sec-Fetch-Site too. Following a link is harmless.
     is_embedded = headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
     if is_foreign or (is_embedded and headers.get("Sec-Fetch-Mode") != "navigate"):
@@ -94,9 +95,9 @@ def check_network(text: str) -> Network:
         raise ConfigError(f"--trusted-proxy: found {text!r}, expected {expected}") from error
 
 
-def source_of(request: web.BaseRequest, trusted: Sequence[Network]) -> str:
+def source_of(request: HttpRequest, trusted: Sequence[Network]) -> str:
     """Return the caller's IP address: the last hop that is not a trusted proxy. Earlier hops may be forged."""
-    source = _try_address(request.remote or "")
+    source = _try_address(request.remote)
     hops = ",".join(request.headers.getall("X-Forwarded-For", ())).rsplit(",", _HOPS_MAX)
     while source and hops and any(source in network for network in trusted) and (hop := _try_address(hops.pop())):
         source = hop
@@ -119,7 +120,7 @@ class LocalGuard:
     def __init__(self) -> None:
         self._next_s = 0.0
 
-    def check(self, request: web.BaseRequest) -> None:
+    def check(self, request: HttpRequest) -> None:
         """Raise ProblemError if the request may come from a foreign page."""
         headers = request.headers
         has_signs = request.version == HttpVersion10 or not headers.keys().isdisjoint(_SIGNS)
@@ -127,7 +128,7 @@ class LocalGuard:
             self._warn_of_proxy(request)
             _check_local(request)
 
-    def _warn_of_proxy(self, request: web.BaseRequest) -> None:
+    def _warn_of_proxy(self, request: HttpRequest) -> None:
         # HTTP/1.0 counts as a sign of a proxy, because by default nginx uses it and adds no forwarding header.
         sign = "HTTP/1.0" if request.version == HttpVersion10 else ""
         for name in filter(request.headers.__contains__, _PROXY_HEADERS):

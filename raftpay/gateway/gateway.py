@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from aiohttp import web
+from aiohttp import HttpVersion11
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
@@ -19,16 +19,16 @@ from raftpay.gateway.api import ROUTES
 from raftpay.gateway.api.changes import try_outage_event
 from raftpay.gateway.authentication import LocalGuard, Network, source_of
 from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
+from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import UNSCHEDULED_MAX, ConnectionsByToken, Limits, TokenScheduler
 from raftpay.gateway.losses import add_loss_time
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import ProblemError, problem, problem_of
-from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
+from raftpay.gateway.replies import SERVER, HttpReply, reply_of, reply_to_other
 from raftpay.gateway.request_log import REQUEST_ID, RequestLog
 from raftpay.gateway.routes import (
-    HEADERS,
     LINEAGE,
     REPEAT,
     WAIT,
@@ -47,6 +47,8 @@ _log: Final = logging.getLogger("raftpay.gateway")
 _encode: Final = msgspec.json.Encoder().encode
 # How long /metrics waits for the cluster. This is well within the 10 s for which Prometheus waits.
 _SCRAPE_S_MAX: Final = 2.0
+# A reply up to this size usually fits into the socket's buffer. A longer one is charged to its token until it is read.
+_SHORT_BYTES: Final = 16 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,13 +91,14 @@ class Gateway:
         self._admission, self._local_guard = AdmittedLineage(options.lineage), LocalGuard()
         self._request_log = RequestLog(options.trusted_proxies, logs_all=options.has_access_log)
 
-    async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def answer(self, request: HttpRequest) -> HttpReply | None:
+        """Return the reply to a request, or None if it was streamed."""
         began_s, path = time.monotonic(), path_of(request.raw_path, self.options.prefix)
         request_id, status, refusal = self._request_log.id_of(request), 0, None
         try:
             reply = await self._answer(request, path, request_id)
             status = reply.status
-        except Exception as error:  # noqa: BLE001 - the end of this request's task
+        except Exception as error:  # noqa: BLE001 - the end of this request
             found = error if isinstance(error, ProblemError) else _fault(request)
             refusal, status = found.problem, found.problem.status
             reply = try_outage_event(request, path, found.problem) or reply_of(found)
@@ -108,13 +111,20 @@ class Gateway:
                 self._request_log.write(
                     request, request_id=request_id, caller=caller, status=status, problem=refusal, seconds=seconds
                 )
-        if request_id and not reply.prepared:
-            reply.headers[REQUEST_ID] = request_id
-        if self._feeds.is_ended:
-            reply.force_close()
-        return reply
+        if self._feeds.is_ended or (refusal is not None and refusal.code in ("slow_request", "limit")):
+            request.keep_alive = False
+        if type(reply) is ReplyStream:
+            reply.end()
+        elif request.stream is not None:
+            # It is too late for an error reply, and the partial one must not look complete.
+            request.connection.transport.abort()
+        elif type(reply) is HttpReply:
+            if request_id:
+                reply.headers[REQUEST_ID] = request_id
+            return reply
+        return None
 
-    def _caller_of(self, request: web.BaseRequest) -> str:
+    def _caller_of(self, request: HttpRequest) -> str:
         """Return the name of the request's token if the nodes have accepted it, or else ""."""
         name, dot, _ = (token := request.headers.get("Authorization", "").rpartition(" ")[2]).partition(".")
         return name if dot and token in self._clients.logins.accepted else ""
@@ -135,7 +145,7 @@ class Gateway:
     def _time(self) -> TokenScheduler:
         return TokenScheduler()
 
-    async def _answer(self, request: web.BaseRequest, path: str, request_id: str) -> web.StreamResponse:
+    async def _answer(self, request: HttpRequest, path: str, request_id: str) -> HttpReply | ReplyStream:
         method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
             self._local_guard.check(request)
@@ -154,16 +164,17 @@ class Gateway:
             # Validate the token before reading the body, so that unauthenticated callers cannot fill the memory.
             if token not in self._clients.logins.accepted:
                 await self._log_in(request, token)
-            if has_tokens and (transport := request.transport) is not None:
-                self.connections.assign(transport, token)
+            if has_tokens:
+                self.connections.assign(request.connection.transport, token)
             if not self._requests.try_add(token, 1, self.options.limits.connections_max):
                 raise _busy()
             try:
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )
-                is_scheduled = has_tokens and not (route.is_lookup and self._requests.total <= UNSCHEDULED_MAX)
-                return await (self._time.run(token, work) if is_scheduled else work)
+                # A body that was parsed together with its head is short.
+                is_quick = route.is_quick and request.content.is_eof() and self._requests.total <= UNSCHEDULED_MAX
+                return await (self._time.run(token, work) if has_tokens and not is_quick else work)
             finally:
                 self._requests.add(token, -1)
         except ClientError as error:
@@ -173,7 +184,7 @@ class Gateway:
             raise
 
     async def _explained(
-        self, error: ProblemError, request: web.BaseRequest, token: str, lineage: int | None
+        self, error: ProblemError, request: HttpRequest, token: str, lineage: int | None
     ) -> ProblemError:
         """Add to a failed write's error the time of the data loss."""
         if error.problem.code == "restored":
@@ -184,7 +195,7 @@ class Gateway:
                 self._clients.release(reader)
         return error
 
-    async def _log_in(self, request: web.BaseRequest, token: str) -> None:
+    async def _log_in(self, request: HttpRequest, token: str) -> None:
         source = source_of(request, self.options.trusted_proxies)
         if not self._unauthenticated.try_add(source, 1, self.options.limits.connections_max):
             raise _busy()
@@ -195,7 +206,7 @@ class Gateway:
 
     async def _serve(
         self,
-        request: web.BaseRequest,
+        request: HttpRequest,
         route: Route,
         id_: str,
         token: str,
@@ -203,7 +214,7 @@ class Gateway:
         lineage: int | None,
         request_id: str,
         has_options: bool,
-    ) -> web.StreamResponse:
+    ) -> HttpReply | ReplyStream:
         clients, limits = self._clients, self.options.limits
         client = (cached := clients.try_get(token, lineage)) or clients.reader(token)
         id_ = id_ and request_parser.check_path_id(id_, route.method)
@@ -241,12 +252,15 @@ class Gateway:
                 handler = partial(_with_backup, route) if waits else route.handler
                 reply = await self._write(call, handler, given, lineage, has_writer=cached is not None)
             if type(reply) is not bytes:
-                if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
+                if type(reply) is ReplyStream:
                     return reply
                 reply = _encode(reply)
-            if len(reply) > SHORT_BYTES:
+            if len(reply) > _SHORT_BYTES:
                 return await _send_long(call, route, reply)
-            return reply_with(call, route.gives, reply)
+            call.headers["Content-Type"] = route.gives
+            if not request.keep_alive or request.version != HttpVersion11 or request.method == "HEAD":
+                call.headers |= SERVER
+            return HttpReply(call.status, call.headers, reply)
         except HeadAnswered:
             return call.stream
         finally:
@@ -254,7 +268,7 @@ class Gateway:
                 self._body_bytes.add(token, -length)
             clients.release(call.client)
 
-    async def _metrics(self, request: web.BaseRequest, token: str) -> web.Response:
+    async def _metrics(self, request: HttpRequest, token: str) -> HttpReply:
         """Serve /metrics. It requires a token, like /v1/activity, because this port may be public."""
         try:
             if token not in self._clients.logins.accepted:
@@ -270,7 +284,7 @@ class Gateway:
         except ClientError as error:
             raise self._problem_of(error, token, None) from error
         text = "".join(self._counts.lines(reaches_ledger=is_live))
-        return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE, **HEADERS})
+        return HttpReply(200, {"Content-Type": CONTENT_TYPE, **SERVER}, text.encode())
 
     async def _write(
         self, call: ApiCall, handler: Handler, given: dict[str, object], lineage: int, *, has_writer: bool
@@ -342,11 +356,11 @@ async def _with_backup(route: Route, call: ApiCall, **given: object) -> object:
     return reply
 
 
-async def _send_long(call: ApiCall, route: Route, body: bytes) -> web.StreamResponse:
+async def _send_long(call: ApiCall, route: Route, body: bytes) -> ReplyStream:
     if route.method == "GET" and not call.has_room:
         raise problem("unavailable", "too many replies to this token are unread. Read them, then ask again")
+    call.begin(route.gives, len(body))
     with contextlib.suppress(ConnectionError):
-        await call.begin(route.gives, len(body))
         await call.write(body)
     return call.stream
 
@@ -355,6 +369,6 @@ def _busy() -> ProblemError:
     return problem("unavailable", "the gateway is busy with other requests. Send the same request again")
 
 
-def _fault(request: web.BaseRequest) -> ProblemError:
+def _fault(request: HttpRequest) -> ProblemError:
     _log.exception("%s %s failed", request.method, request.raw_path[:200])
     return problem("internal", "a fault of the gateway, which its log describes")

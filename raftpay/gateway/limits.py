@@ -43,8 +43,8 @@ class Limits:
 Reply = TypeVar("Reply")
 # At most this many of a token's waiting requests are woken in each iteration of the event loop.
 _WOKEN_MAX: Final = 64
-# While at most this many requests are in progress, lookups run without the TokenScheduler, which would add a tenth to
-# their cost. Together they take less time than one token may use in an iteration of the event loop.
+# While at most this many requests are in progress, quick ones run without the TokenScheduler, which would add a tenth
+# to their cost. Together they take about as long as one token may use in an iteration of the event loop.
 UNSCHEDULED_MAX: Final = 128
 
 

@@ -10,9 +10,8 @@ import secrets
 from collections.abc import Sequence
 from typing import Final
 
-from aiohttp import web
-
 from raftpay.gateway.authentication import Network, source_of
+from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.problems import Problem
 from raftpay.log import log_line
 from raftpay.wire.limits import ThrottledLog
@@ -44,7 +43,7 @@ class RequestLog:
             "outcome_unknown": outages,
         }
 
-    def id_of(self, request: web.BaseRequest) -> str:
+    def id_of(self, request: HttpRequest) -> str:
         """Return the id that the caller or a proxy gave this request, or a new one. Without an access log it is ""."""
         if not self._logs_all:
             return ""
@@ -53,7 +52,7 @@ class RequestLog:
 
     def write(
         self,
-        request: web.BaseRequest,
+        request: HttpRequest,
         *,
         request_id: str,
         caller: str,

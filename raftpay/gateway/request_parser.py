@@ -7,9 +7,10 @@ from functools import cache
 from typing import Any, Final, TypeVar, get_origin
 
 import msgspec
-from aiohttp import hdrs, web
+from aiohttp import hdrs
 
 from raftpay import native
+from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.fields import OWN_IDS
 from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import ProblemError, problem
@@ -53,7 +54,7 @@ def check_path_id(text: str, method: str) -> str:
     return text
 
 
-def key_of(request: web.BaseRequest) -> str:
+def key_of(request: HttpRequest) -> str:
     """Return the Idempotency-Key header, which becomes the new record's id. Quotes around it are removed."""
     given = request.headers.getall(IDEMPOTENCY_KEY, [])
     if len(given) != 1:
@@ -67,17 +68,17 @@ def key_of(request: web.BaseRequest) -> str:
     return check_id(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else given[0], IDEMPOTENCY_KEY)
 
 
-def has_options(request: web.BaseRequest) -> bool:
+def has_options(request: HttpRequest) -> bool:
     """Return whether the request has any header that changes how it is carried out. Most requests have none."""
     return not request.headers.keys().isdisjoint(_OPTIONS)
 
 
-def check_unconditional(request: web.BaseRequest) -> None:
+def check_unconditional(request: HttpRequest) -> None:
     if request.headers.get(hdrs.IF_MATCH, "*") != "*":
         raise problem("precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match")
 
 
-def lineage_of(request: web.BaseRequest, default: int) -> int:
+def lineage_of(request: HttpRequest, default: int) -> int:
     given = request.headers.get(LINEAGE)
     if given is None:
         return default
@@ -86,21 +87,21 @@ def lineage_of(request: web.BaseRequest, default: int) -> int:
     return min(int(given), 2**64 - 1)
 
 
-def waits_for_backup(request: web.BaseRequest) -> bool:
+def waits_for_backup(request: HttpRequest) -> bool:
     given = request.headers.get(WAIT)
     if given not in (None, "backup"):
         raise problem("malformed", f"{WAIT}: found {str(given)[:40]!r}, expected backup", field=WAIT)
     return given is not None
 
 
-def is_repeat(request: web.BaseRequest) -> bool:
+def is_repeat(request: HttpRequest) -> bool:
     given = request.headers.get(REPEAT, "false")
     if given not in ("true", "false"):
         raise problem("malformed", f"{REPEAT}: found {given[:40]!r}, expected true or false", field=REPEAT)
     return given == "true"
 
 
-def arguments_of(request: web.BaseRequest, route: Route) -> dict[str, object]:
+def arguments_of(request: HttpRequest, route: Route) -> dict[str, object]:
     """Parse a request's Idempotency-Key and query into the arguments of its handler."""
     given: dict[str, object] = {}
     if "key" in route.types:
@@ -112,12 +113,12 @@ def arguments_of(request: web.BaseRequest, route: Route) -> dict[str, object]:
     return given
 
 
-def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
+def query_of(request: HttpRequest, kind: type[Query]) -> Query:
     """Parse the query string into `kind`. Unknown parameters are refused, so a mistyped filter is never ignored."""
     if "+" in request.raw_path and (bare := _BARE_OFFSET.search(request.raw_path)):
         detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
         raise problem("field", detail, field=bare[1])
-    text = request.rel_url.raw_query_string
+    text = request.url.raw_query_string
     query: Query | None = _queries.get((kind, text))
     if query is None:
         query = _parse_query(request, kind)
@@ -128,11 +129,11 @@ def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
     return query
 
 
-def _parse_query(request: web.BaseRequest, kind: type[Query]) -> Query:
+def _parse_query(request: HttpRequest, kind: type[Query]) -> Query:
     types = _types_of(kind)
     values: dict[str, object] = {}
-    for name in request.query:
-        texts = request.query.getall(name)
+    for name in request.url.query:
+        texts = request.url.query.getall(name)
         if name not in types:
             known = ", ".join(types) or "none"
             raise problem("malformed", f"found the parameter {name[:80]!r}; this route takes: {known}", field=name[:80])
@@ -160,7 +161,7 @@ def _typed(text: str, kind: type) -> object:
     return {"true": True, "false": False}.get(text, text) if kind is bool else text
 
 
-def length_of(request: web.BaseRequest, route: Route, bytes_max: int) -> int:
+def length_of(request: HttpRequest, route: Route, bytes_max: int) -> int:
     """Check the content headers before the body is read, and return the largest size that the body can have."""
     headers = request.headers
     if (given := headers.get(hdrs.CONTENT_TYPE, "")) != route.takes:
@@ -184,7 +185,7 @@ def _check_media_type(given: str, route: Route) -> None:
         raise problem("media_type", f"found Content-Type {given[:80]!r}, expected UTF-8")
 
 
-async def read_body(request: web.BaseRequest, bytes_max: int, timeout_s: float) -> bytes:
+async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float) -> bytes:
     try:
         if (content := request.content).is_eof():
             data = content.read_nowait()
@@ -193,18 +194,18 @@ async def read_body(request: web.BaseRequest, bytes_max: int, timeout_s: float) 
                 data = await _wait_body(request, bytes_max)
     except TimeoutError:
         raise problem("slow_request", f"the body did not arrive within {timeout_s:g} s") from None
-    except (web.RequestPayloadError, ConnectionError) as error:
+    except ConnectionError as error:
         raise problem("slow_request", "the body was cut short, or its framing is broken") from error
     if len(data) > bytes_max:
         raise _too_large(bytes_max)
     return data
 
 
-async def _wait_body(request: web.BaseRequest, bytes_max: int) -> bytes:
-    if request.headers.get("Expect", "").lower() == "100-continue" and request.transport is not None:
-        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+async def _wait_body(request: HttpRequest, bytes_max: int) -> bytes:
+    if request.headers.get("Expect", "").lower() == "100-continue":
+        request.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     data = bytearray()
-    while len(data) <= bytes_max and (piece := await request.content.readany()):
+    while len(data) <= bytes_max and (piece := await request.connection.read_body(request.content)):
         data += piece
     return bytes(data)
 

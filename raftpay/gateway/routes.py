@@ -17,14 +17,16 @@ from typing import Any, Final, get_type_hints
 from urllib.parse import unquote
 
 import msgspec
-from aiohttp import hdrs, web
+from aiohttp import hdrs
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ConfigError
+from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import problem
+from raftpay.gateway.replies import SERVER
 from raftpay.wire.fair_share import FairShare
 
 JSON: Final = "application/json"
@@ -34,7 +36,6 @@ WAIT: Final = "Raftpay-Wait"
 REPEAT: Final = "Raftpay-Repeat"
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REPLAYED: Final = "Idempotent-Replayed"
-HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _WRITE_S_MAX: Final = 60.0
 
 Handler = Callable[..., Awaitable[object]]
@@ -59,7 +60,7 @@ class HeadAnswered(Exception):
 class ApiCall(msgspec.Struct):
     """One authenticated request, with everything that its handler needs to answer it."""
 
-    request: web.BaseRequest
+    request: HttpRequest
     # The value of `{id}` in the path, or "" if the route has none.
     id: str
     # The raftpay client for this token. The nodes refuse its writes once the ledger has been restored with a loss.
@@ -77,21 +78,19 @@ class ApiCall(msgspec.Struct):
     # The status and extra headers of the reply, which the handler may change.
     status: int = 200
     headers: dict[str, str] = {}
-    _stream: web.StreamResponse | None = None
 
     @property
-    def stream(self) -> web.StreamResponse:
+    def stream(self) -> ReplyStream:
         """The streamed reply that `begin` has started."""
-        assert self._stream is not None
-        return self._stream
+        assert self.request.stream is not None
+        return self.request.stream
 
-    async def begin(self, media_type: str, length: int | None = None) -> None:
-        """Send the headers of a long or streamed reply. Raises HeadAnswered for a HEAD request, or ConnectionError."""
+    def begin(self, media_type: str, length: int | None = None) -> None:
+        """Send the headers of a long or streamed reply. Raises HeadAnswered for a HEAD request."""
         # Without X-Accel-Buffering, nginx would buffer a streamed reply.
-        framing = {"X-Accel-Buffering": "no"} if length is None else {"Content-Length": str(length)}
-        headers = {"Content-Type": media_type, **framing, **HEADERS, **self.headers}
-        self._stream = web.StreamResponse(status=self.status, headers=headers)
-        await self.stream.prepare(self.request)
+        buffering = {"X-Accel-Buffering": "no"} if length is None else {}
+        headers = {"Content-Type": media_type, **buffering, **self.headers, **SERVER}
+        self.request.stream = ReplyStream(self.request, self.status, headers, length)
         if self.request.method == "HEAD":
             raise HeadAnswered
 
@@ -115,8 +114,7 @@ class ApiCall(msgspec.Struct):
 
     def abort(self) -> None:
         """Abort the connection, so that the caller cannot mistake a partial reply for a complete one."""
-        if self.request.transport is not None:
-            self.request.transport.abort()
+        self.request.connection.transport.abort()
 
 
 @dataclass(frozen=True)
@@ -131,8 +129,8 @@ class Route:
     gives: str = JSON
     # Whether the larger size limit for bulk requests applies to the body.
     is_bulk: bool = False
-    # Whether the route reads only one account, transfer or balance, and so always takes little time.
-    is_lookup: bool = False
+    # Whether the route reads or makes only one record, and so takes little time unless its body is long.
+    is_quick: bool = False
     creates: bool = False
     is_described: bool = True
     # A write needs one of these roles. The nodes enforce that; the gateway checks too, to avoid reading the body.

@@ -1,4 +1,4 @@
-"""The sockets and processes of a gateway. Each worker runs an aiohttp server on one shared listening socket."""
+"""The sockets and processes of a gateway. Each worker accepts connections from one shared listening socket."""
 
 import asyncio
 import contextlib
@@ -16,16 +16,13 @@ from functools import partial
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Final, cast
-
-from aiohttp import web
+from typing import Final
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
+from raftpay.gateway.connection import HttpConnection
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.metrics import RequestCounts
-from raftpay.gateway.problems import problem
-from raftpay.gateway.replies import reply_of
 from raftpay.log import BackgroundHandler, log_through
 from raftpay.wire.limits import raise_file_limit
 from raftpay.wire.loop_thread import new_loop
@@ -33,12 +30,8 @@ from raftpay.wire.tls import NODES_CA, TlsContext, client_tls
 from raftpay.wire.tls_transport import TlsTransport
 
 _log: Final = logging.getLogger("raftpay.gateway")
-# This logger silences aiohttp, which logs a traceback for each malformed request. Anybody could fill the log that way.
-_quiet: Final = logging.Logger("aiohttp.server", logging.CRITICAL)
 _HANDSHAKE_S_MAX: Final = 5.0
 _BACKLOG: Final = 2048
-# A refused request's body is read for this long. Closing at once could keep its sender from receiving the refusal.
-_LINGER_S: Final = 2.0
 # At shutdown, how long to wait for requests that are already on their way on open connections.
 _LAST_CALL_S: Final = 0.2
 _RESTART_PAUSE_S: Final = 1.0
@@ -100,56 +93,6 @@ class _Refusal(asyncio.Protocol):
         transport.close()
 
 
-class _Connection(web.RequestHandler):
-    def __init__(self, http: web.Server, gateway: Gateway, connections_max: int) -> None:
-        super().__init__(
-            http,
-            loop=asyncio.get_running_loop(),
-            access_log=None,  # type: ignore[arg-type]  # as aiohttp documents it
-            logger=_quiet,
-            keepalive_timeout=gateway.options.limits.idle_s_max,
-            lingering_time=_LINGER_S,
-            auto_decompress=False,
-        )
-        self._all, self._connections_max = gateway.connections, connections_max
-        self._was_ever_paused = False
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        if len(self._all) >= self._connections_max:
-            self._all.make_room()
-        # The cast is needed because uvloop's transports do not inherit from asyncio's.
-        self._counted = cast(asyncio.Transport, transport)
-        self._all.assign(self._counted)
-
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self._all.forget(self._counted)
-        super().connection_lost(exc)
-
-    def pause_reading(self) -> None:
-        self._was_ever_paused = True
-        super().pause_reading()
-
-    def resume_reading(self, *arguments: bool, **options: bool) -> None:
-        # aiohttp calls this twice for each body, and would run its parser again although nothing was paused.
-        # After a pause no call is skipped any more, because a pause at the end of one body takes effect in the next.
-        if self._was_ever_paused:
-            super().resume_reading(*arguments, **options)
-
-    def handle_error(
-        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
-    ) -> web.StreamResponse:
-        """Answer a request that aiohttp cannot parse with a problem document, like any other error."""
-        if status != 400:
-            return super().handle_error(request, status, exc, message)
-        error = problem("malformed", "expected valid HTTP/1.1, with at most 8,190 bytes in the URL and in each header")
-        # Do not claim that the payment never happened: a proxy may have broken only this attempt, after a good one.
-        error.problem.happened = "not_this_time"
-        reply = reply_of(error)
-        reply.force_close()
-        return reply
-
-
 def _secured(connect: Callable[[], asyncio.Protocol], context: TlsContext) -> TlsTransport:
     """Begin TLS on a new connection. The event loop's own TLS would take more time for each request."""
     transport = TlsTransport(connect, context, lambda *_: timer.cancel())
@@ -165,12 +108,16 @@ async def serving(
     limits = gateway.options.limits
     # Use at most half of the file descriptors. The rest are for the connections to the nodes.
     connections_max = min(limits.connections_max, raise_file_limit() // 2)
-    http, loop = web.Server(gateway), asyncio.get_running_loop()
+    loop = asyncio.get_running_loop()
+    tasks: dict[HttpConnection, asyncio.Task[None]] = {}
 
     def connect() -> asyncio.Protocol:
         """Accept a connection. At the limit, a gateway with tokens evicts another one, and one without refuses."""
-        has_room = gateway.has_tokens or len(gateway.connections) < connections_max
-        return _Connection(http, gateway, connections_max) if has_room else _Refusal()
+        if not gateway.has_tokens and len(gateway.connections) >= connections_max:
+            return _Refusal()
+        return HttpConnection(
+            gateway.answer, gateway.connections, tasks, connections_max=connections_max, idle_s_max=limits.idle_s_max
+        )
 
     accept = connect if tls is None else partial(_secured, connect, tls)
     server = await loop.create_server(accept, sock=listener, backlog=_BACKLOG)
@@ -179,12 +126,14 @@ async def serving(
     finally:
         server.close()
         gateway.end_streams()
-        # Let requests finish before aiohttp shuts down, because it then stops reading, even in the middle of a body.
         began_s = loop.time()
-        while http.connections and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - aiohttp has no event
+        while tasks and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - is_busy has no event
             await asyncio.sleep(0.01)
-        http.pre_shutdown()
-        await http.shutdown(_LAST_CALL_S)
+        if answering := [task for connection, task in tasks.items() if not connection.is_idle]:
+            await asyncio.wait(answering, timeout=2 * _LAST_CALL_S)
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
         await gateway.close()
 
 

@@ -5,13 +5,12 @@ from pathlib import PurePath
 from typing import Final
 
 import msgspec
-from aiohttp import web
 
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.openapi import document
 from raftpay.gateway.problems import problem
-from raftpay.gateway.replies import reply_to_other
-from raftpay.gateway.routes import HEADERS, JSON
+from raftpay.gateway.replies import SERVER, HttpReply, reply_to_other
+from raftpay.gateway.routes import JSON
 
 _TYPES: Final = {
     ".html": "text/html; charset=utf-8",
@@ -38,15 +37,13 @@ class StaticSite:
         self._files["/gateway.json"] = JSON, msgspec.json.encode({"has_tokens": has_tokens, "more_paths": more_paths})
         self._files["/healthz"] = "text/plain", b"ok\n"
 
-    def reply(self, method: str, path: str) -> web.Response:
+    def reply(self, method: str, path: str) -> HttpReply:
         if not path:
             # Redirect to the prefix with a trailing slash, because the pages link to each other by relative paths.
-            return web.Response(status=308, headers={"Location": f"{self._prefix}/", **HEADERS})
+            return HttpReply(308, {"Location": f"{self._prefix}/", **SERVER})
         if path not in self._files and (method, path) not in (("OPTIONS", "*"), ("OPTIONS", "/metrics")):
             raise problem("not_found", f"there is no page {path[:200]!r}. The API is under /v1: see /docs")
         if method not in ("GET", "HEAD"):
             return reply_to_other(method, ("GET", "HEAD"))
         media_type, content = self._files[path]
-        return web.Response(
-            body=content, headers={"Content-Type": media_type, "Content-Security-Policy": _POLICY, **HEADERS}
-        )
+        return HttpReply(200, {"Content-Type": media_type, "Content-Security-Policy": _POLICY, **SERVER}, content)

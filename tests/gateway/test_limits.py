@@ -8,7 +8,6 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from raftpay import Account
 from raftpay.errors import Rejected
@@ -18,7 +17,7 @@ from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.limits import Limits, TokenScheduler
 from raftpay.gateway.problems import ProblemError
 from raftpay.protocol import Role
-from tests.gateway.web import in_thread
+from tests.gateway.web import in_thread, request_of
 
 UPLOAD = "Content-Type: application/json\r\nContent-Length: 1000\r\nExpect: 100-continue\r\n"
 
@@ -80,8 +79,8 @@ def test_wrong_tokens_that_wait_for_their_try_keep_no_accepted_one_out(secure_cl
 
     async def main():
         async def status(token, host):
-            request = make_mocked_request("GET", "/v1/units", {"Authorization": f"Bearer {token}"})
-            return (await gateway(request.clone(remote=f"192.0.2.{host}"))).status
+            request = request_of("/v1/units", {"Authorization": f"Bearer {token}"}, remote=f"192.0.2.{host}")
+            return (await gateway.answer(request)).status
 
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((gateway := Gateway(options)).close)
@@ -126,7 +125,7 @@ def test_a_token_with_much_work_waits_for_another():
     assert done.index("modest") < 9
 
 
-def test_lookups_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatch):
+def test_lookups_and_short_transfers_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatch):
     scheduled, run = [], TokenScheduler.run
     monkeypatch.setattr(TokenScheduler, "run", lambda *given: scheduled.append(True) or run(*given))
 
@@ -140,6 +139,12 @@ def test_lookups_are_scheduled_only_in_a_crowd(secure_cluster, admin, monkeypatc
         assert is_scheduled("PUT", "/v1/accounts/quick", {"currency": "EUR"}, status=201)
         assert is_scheduled("GET", "/v1/accounts/unknown/transfers", status=404)
         assert not is_scheduled("GET", "/v1/accounts/quick", status=200)
+        body = b'{"debit_account": "quick", "credit_account": "unknown", "amount": "1"}'
+        assert is_scheduled("PUT", "/v1/transfers/long", body.ljust(20_000), status=409)
+        scheduled.clear()
+        head = f"Authorization: Bearer {web.token}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        assert b" 409 " in web.raw(b"PUT /v1/transfers/short HTTP/1.0\r\n%b\r\n\r\n%b" % (head.encode(), body))
+        assert not scheduled
         monkeypatch.setattr("raftpay.gateway.gateway.UNSCHEDULED_MAX", 0)
         assert is_scheduled("GET", "/v1/accounts/quick", status=200)
 

@@ -5,7 +5,6 @@ import logging
 import urllib.request
 
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ConfigError, NotCommitted
@@ -14,7 +13,7 @@ from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import check_prefix
 from tests.gateway.test_authentication import nowhere
-from tests.gateway.web import in_thread
+from tests.gateway.web import in_thread, request_of
 
 
 def test_paths_are_served_with_the_prefix_and_without(cluster, web):
@@ -48,7 +47,7 @@ def test_a_prefix_is_a_plain_path(prefix):
     ],
 )
 def test_only_a_trusted_proxy_names_the_caller(peer, forwarded, source):
-    request = make_mocked_request("GET", "/", {"X-Forwarded-For": forwarded}).clone(remote=peer)
+    request = request_of("/", {"X-Forwarded-For": forwarded}, remote=peer)
 
     assert source_of(request, [check_network("10.0.0.0/24")]) == source
 
@@ -60,7 +59,7 @@ def test_head_gives_the_headers_of_get_and_no_body(web, accounts):
     replies = web.raw(f"{heads[:-2]}Connection: close\r\n\r\n".encode()).split(b"\r\n\r\n")
 
     assert [reply[:12] for reply in replies] == [b"HTTP/1.1 200"] * len(paths) + [b""]
-    assert b"Content-Length: %d\r\n" % len(web("GET", "/v1/units").data) in replies[-2]
+    assert b"Content-Length: %d\r\n" % len(web("GET", "/v1/units").data) in replies[-2] + b"\r\n"
 
 
 def test_options_needs_no_cluster_and_allows_no_foreign_page():

@@ -6,11 +6,11 @@ import re
 
 import msgspec
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from raftpay.gateway import request_parser
 from raftpay.gateway.api.transfers import AccountTransfersParams, OpenHolds
 from raftpay.gateway.problems import ProblemError
+from tests.gateway.web import request_of
 
 KEYS = ('"a"', r'"\u0061"', '"b"', r'"\""', r'"\u0022"', '""')
 VALUES = ("1", "1e999", r'"\u0022\u0022"', r'"\":"', r'"\\"', '{"a":1,"a" :2}', '[{"a":1},{"a":"é"}]')
@@ -49,7 +49,7 @@ def test_a_key_that_stands_twice_is_found_among_many_keys_and_around_nested_obje
 
 def test_a_remembered_query_is_used_only_for_the_same_parameters_of_the_same_route():
     def parsed(target, kind):
-        return request_parser.query_of(make_mocked_request("GET", target), kind)
+        return request_parser.query_of(request_of(target), kind)
 
     assert parsed("/a#?limit=7", OpenHolds) == OpenHolds()
     assert parsed("/a?limit=7", OpenHolds) == OpenHolds(limit=7)

@@ -13,13 +13,18 @@ import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
+from aiohttp import EMPTY_PAYLOAD, HttpVersion11
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from multidict import CIMultiDict, CIMultiDictProxy
+from yarl import URL
 
 from raftpay.gateway import server
+from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 
 
@@ -102,6 +107,20 @@ class Http:
             with connection.getresponse() as reply:
                 assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
                 yield _events(reply)
+
+
+def request_of(target, headers=(), remote="127.0.0.1") -> HttpRequest:
+    """A GET from any address, whose connection is closed."""
+    connection = SimpleNamespace(remote=remote, transport=_ClosedTransport())
+    headers = CIMultiDictProxy(CIMultiDict(headers))
+    return HttpRequest(
+        "GET", target, URL(target, encoded=True), HttpVersion11, headers, True, EMPTY_PAYLOAD, connection
+    )
+
+
+class _ClosedTransport(asyncio.Transport):
+    def is_closing(self):
+        return True
 
 
 def _events(lines):

@@ -84,7 +84,7 @@ async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
     return AccountView.of(*returned or await read_back(call, call.client.lookup_accounts, call.id))
 
 
-@route("GET", "/v1/accounts/{id}", is_lookup=True)
+@route("GET", "/v1/accounts/{id}", is_quick=True)
 async def get_account(call: ApiCall) -> AccountView:
     """Get an account with its balances."""
     return await record_view(
@@ -147,7 +147,7 @@ async def list_accounts(call: ApiCall, query: AccountSearch) -> PageOf[AccountVi
     return PageOf(await views_of(call.client, AccountView.of, page.items), page.cursor or None)
 
 
-@route("GET", "/v1/accounts/{id}/balance", is_lookup=True)
+@route("GET", "/v1/accounts/{id}/balance", is_quick=True)
 async def get_balance(call: ApiCall, query: BalanceParams) -> BalanceView:
     """Get an account's balances at a time.
 

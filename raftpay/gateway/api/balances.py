@@ -4,7 +4,6 @@ from collections.abc import AsyncGenerator
 from datetime import date
 from typing import Annotated
 
-from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
@@ -13,10 +12,11 @@ from raftpay.app.view_cache import units_for
 from raftpay.app.views import BalanceView, Timestamp
 from raftpay.client.reports import period_end
 from raftpay.errors import OutcomeUnknown, Rejected
+from raftpay.gateway.connection import ReplyStream
+from raftpay.gateway.downloads import CSV, download, mark_finality
 from raftpay.gateway.fields import ByDate, Cursor, IsFinal, Limit, Notice, When, Zone
 from raftpay.gateway.handlers import ApiInput, in_zone
 from raftpay.gateway.problems import problem, problem_of
-from raftpay.gateway.replies import CSV, download, mark_finality
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.days import OFFSET_MINUTES_MAX
@@ -102,7 +102,7 @@ async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
 
 
 @route("GET", "/v1/balances.csv", gives=CSV)
-async def get_balances_csv(call: ApiCall, query: SumsParams) -> web.StreamResponse:
+async def get_balances_csv(call: ApiCall, query: SumsParams) -> ReplyStream:
     """Get all sums of a prefix as CSV.
 
     If the cluster fails during the download, the connection is aborted.

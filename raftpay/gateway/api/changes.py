@@ -7,17 +7,18 @@ from collections.abc import AsyncIterator
 from typing import Annotated, Final, cast
 
 import msgspec
-from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftpay.app.views import ChangeView
 from raftpay.client.changes import without_internal
 from raftpay.errors import ClientError
+from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.feeds import HEARTBEAT_S, EncodedPage
 from raftpay.gateway.fields import Limit
 from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import Problem, problem_of
-from raftpay.gateway.routes import HEADERS, JSON, ApiCall, route
+from raftpay.gateway.replies import SERVER, HttpReply
+from raftpay.gateway.routes import JSON, ApiCall, route
 
 _EVENT_STREAM: Final = "text/event-stream"
 _STREAM_PATH: Final = "/v1/changes/stream"
@@ -69,7 +70,7 @@ async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
         return found
     with contextlib.suppress(ConnectionError):
         # Send a space, which JSON allows before a document, so that proxies do not time out.
-        await call.begin(JSON)
+        call.begin(JSON)
         await call.write(b" ")
         try:
             found = await _poll(call, query, found.next, ends_s)
@@ -87,7 +88,7 @@ async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) 
         page = await call.client.changes_page(
             after, wait_s=wait_s, limit=query.limit, internal=query.internal, rewinds=query.rewinds
         )
-        if page.items or clock() >= ends_s or call.feeds.is_ended or call.request.transport is None:
+        if page.items or clock() >= ends_s or call.feeds.is_ended or call.request.connection.is_lost:
             break
         after = page.cursor
     bodies = await call.feeds.encoder.encode(call.client, page.items)
@@ -95,7 +96,7 @@ async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) 
 
 
 @route("GET", _STREAM_PATH, gives=_EVENT_STREAM)
-async def stream_changes(call: ApiCall, query: StreamParams) -> web.StreamResponse:
+async def stream_changes(call: ApiCall, query: StreamParams) -> ReplyStream:
     """Follow the ledger's events as server-sent events.
 
     Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error ends
@@ -110,12 +111,12 @@ async def stream_changes(call: ApiCall, query: StreamParams) -> web.StreamRespon
         # Read the first page before sending headers, so that an invalid cursor gets an HTTP error status.
         first = await anext(pages, EncodedPage((), (), after, is_end=True))
         with contextlib.suppress(ConnectionError):
-            await call.begin(_EVENT_STREAM)
+            call.begin(_EVENT_STREAM)
             await _send(call, first, pages, internal=query.internal)
     return call.stream
 
 
-def try_outage_event(request: web.BaseRequest, path: str, found: Problem) -> web.Response | None:
+def try_outage_event(request: HttpRequest, path: str, found: Problem) -> HttpReply | None:
     """Return a 200 reply that reports an outage as a server-sent event, or None if that does not apply.
 
     A browser's EventSource gives up permanently on any other status, but reconnects after a stream that ends.
@@ -126,7 +127,7 @@ def try_outage_event(request: web.BaseRequest, path: str, found: Problem) -> web
     # Send the reader's last event id back. Otherwise a browser would forget it, as the HTML standard requires.
     last = request.headers.get("Last-Event-ID", "")
     kept = b"id: %b\n" % last.encode() if re.fullmatch("[!-~]+", last) else b""
-    return web.Response(body=kept + _problem_frame(found), headers={"Content-Type": _EVENT_STREAM, **HEADERS})
+    return HttpReply(200, {"Content-Type": _EVENT_STREAM, **SERVER}, kept + _problem_frame(found))
 
 
 def _problem_frame(found: Problem) -> bytes:

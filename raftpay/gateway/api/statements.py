@@ -4,7 +4,6 @@ import re
 from collections.abc import AsyncGenerator
 from typing import Annotated, Final, Literal
 
-from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftpay.app import statement
@@ -12,10 +11,11 @@ from raftpay.app.periods import Finality, Period, statement_finality
 from raftpay.app.view_cache import units_for
 from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.gateway.api.transfers import PeriodParams, period_of
+from raftpay.gateway.connection import ReplyStream
+from raftpay.gateway.downloads import CSV, download, mark_finality
 from raftpay.gateway.fields import ByDate, IsFinal, Notice, Until, When, Zone
 from raftpay.gateway.handlers import ApiInput, in_zone, require_record
 from raftpay.gateway.problems import problem
-from raftpay.gateway.replies import CSV, download, mark_finality
 from raftpay.gateway.routes import XML, ApiCall, route
 from raftpay.ledger import AccountQuery, ValueQuery
 from raftpay.money.units import decimals_of
@@ -109,7 +109,7 @@ async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
 
 
 @route("GET", "/v1/accounts/{id}/camt053", gives=XML)
-async def get_camt053(call: ApiCall, query: StatementFileParams) -> web.StreamResponse:
+async def get_camt053(call: ApiCall, query: StatementFileParams) -> ReplyStream:
     """Get an account's whole statement as ISO 20022 camt.053.
 
     If the cluster fails during the download, the connection is aborted, and the document is not well-formed.
@@ -121,7 +121,7 @@ async def get_camt053(call: ApiCall, query: StatementFileParams) -> web.StreamRe
 
 
 @route("GET", "/v1/accounts/{id}/statement.csv", gives=CSV)
-async def get_statement_csv(call: ApiCall, query: StatementFileParams) -> web.StreamResponse:
+async def get_statement_csv(call: ApiCall, query: StatementFileParams) -> ReplyStream:
     """Get an account's whole statement as CSV.
 
     If the cluster fails during the download, the connection is aborted.

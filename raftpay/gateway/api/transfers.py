@@ -176,7 +176,7 @@ async def _make(call: ApiCall, transfer: Transfer) -> TransferJson:
     return transfer_json(structs.replace(record, refunded=0) if record.refunded else record, units)
 
 
-@route("PUT", "/v1/transfers/{id}", creates=True)
+@route("PUT", "/v1/transfers/{id}", creates=True, is_quick=True)
 async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferJson:
     """Move money.
 
@@ -185,13 +185,13 @@ async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferJson:
     return await _make(call, body.transfer(call.id))
 
 
-@route("POST", "/v1/transfers", creates=True)
+@route("POST", "/v1/transfers", creates=True, is_quick=True)
 async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferJson:
     """Move money, with the id in a header."""
     return await _make(call, body.transfer(key))
 
 
-@route("GET", "/v1/transfers/{id}", is_lookup=True)
+@route("GET", "/v1/transfers/{id}", is_quick=True)
 async def get_transfer(call: ApiCall) -> TransferJson:
     """Get a transfer or a hold.
 
@@ -202,7 +202,7 @@ async def get_transfer(call: ApiCall) -> TransferJson:
     )
 
 
-@route("POST", "/v1/transfers/{id}/reverse", creates=True)
+@route("POST", "/v1/transfers/{id}/reverse", creates=True, is_quick=True)
 async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Send a transfer back, whole or in part.
 
@@ -212,7 +212,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
 
 
-@route("POST", "/v1/accounts/{id}/empty", creates=True)
+@route("POST", "/v1/accounts/{id}/empty", creates=True, is_quick=True)
 async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferJson:
     """Pay out an account's balance.
 
@@ -233,13 +233,13 @@ async def list_holds(call: ApiCall, query: OpenHolds) -> TransferPageJson:
     return await _page_of(call, page)
 
 
-@route("PUT", "/v1/holds/{id}", creates=True)
+@route("PUT", "/v1/holds/{id}", creates=True, is_quick=True)
 async def put_hold(call: ApiCall, body: NewHold) -> TransferJson:
     """Reserve money."""
     return await _make(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
-@route("GET", "/v1/holds/{id}", is_lookup=True)
+@route("GET", "/v1/holds/{id}", is_quick=True)
 async def get_hold(call: ApiCall) -> TransferJson:
     """Get a hold with its `pending_status`, `captured` and `remaining`."""
     record = require_record(await call.client.lookup_transfers([call.id]), "hold", call.id)
@@ -248,7 +248,7 @@ async def get_hold(call: ApiCall) -> TransferJson:
     return await record_view(call, transfer_json, record)
 
 
-@route("POST", "/v1/holds/{id}/post", creates=True)
+@route("POST", "/v1/holds/{id}/post", creates=True, is_quick=True)
 async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Capture a hold, whole or in part.
 
@@ -257,7 +257,7 @@ async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.POST_PENDING))
 
 
-@route("POST", "/v1/holds/{id}/adjust", creates=True)
+@route("POST", "/v1/holds/{id}/adjust", creates=True, is_quick=True)
 async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson:
     """Raise, lower or extend a hold.
 
@@ -271,7 +271,7 @@ async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferJson
     )
 
 
-@route("POST", "/v1/holds/{id}/void", creates=True)
+@route("POST", "/v1/holds/{id}/void", creates=True, is_quick=True)
 async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferJson:
     """Release a hold."""
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
