@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -167,6 +167,10 @@ faults: .venv .venv/dev
 	$(BIN)/python -m tests.faults.upkeep
 	$(BIN)/python -m tests.faults.changes
 
+# Everything that a release needs, as root. It resumes on the same commit. STEPS='fast sim' runs only these, STEPS=--table none.
+release-check: .venv .venv/test .venv/bytecode .venv/programs
+	$(BIN)/python -m tests.release_check $(STEPS)
+
 # The files in deploy/, each by its own tool. The first run fetches two of them; systemd-analyze comes with systemd.
 check-deploy: .venv/installed
 	$(PYTHON) -m venv .venv-deploy
@@ -209,5 +213,5 @@ test-versions: .venv .venv/programs
 	done
 
 clean:
-	rm -rf .venv .venv-* demo-out drills bench-out fuzz-out .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-* demo-out drills bench-out fuzz-out release-out .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,0 +1,100 @@
+"""What a release must pass, and the rows of its table. The sizes make all of it fit into two hours on two cores."""
+
+from raftpay_lab.drills.faults import KINDS
+from tests.release_check import counts
+from tests.release_check.counts import lines, totals
+from tests.release_check.runner import Step
+from tests.release_check.table import Row
+
+PYTHON = ".venv/bin/python"
+RAFTPAY = ".venv/bin/raftpay"
+BRANCHES = f"{PYTHON} -m tests.branches"
+# The tiers have the other disasters. `make drill-system` adds two that need no operator.
+DISASTERS = ("switch", "mistake", "quorum", "relay", "return")
+
+
+def tier(name: str, target: str, minutes: float) -> Step:
+    return Step(name, f"{BRANCHES} run make {target}", minutes, counts.of_pytest, cores=2, after=("probes",))
+
+
+def simulator(name: str, options: str, minutes: float) -> Step:
+    command = f"{BRANCHES} run {RAFTPAY} sim --for {60 * minutes:g} --jobs 1 --json {options}"
+    return Step(name, command.strip(), minutes, counts.of_simulator, after=("probes",))
+
+
+# The long one has `make model`.
+TIERS = [tier("fast", "test", 2), tier("medium", "test-medium", 12), tier("long", "test-long", 44)]
+SIMULATOR = [
+    simulator("sim", "", 3),
+    simulator("sim-synchronous", "--synchronous", 2),
+    simulator("sim-five", "--nodes 5", 1.5),
+    simulator("sim-damage", "--faults damage", 1),
+]
+# All of `make faults`, and the upgrades.
+FAULTS = [
+    Step("failpoints", f"{PYTHON} -m tests.failpoints", 6, totals(kills=r"^(\d+) steps, ")),
+    Step("upgrades", f"{PYTHON} -m tests.releases.upgrade_under_faults --minutes 2", 5, counts.of_upgrades),
+    Step("recoveries", f"{PYTHON} -m tests.failpoints.recoveries", 4, totals(kills=r": killed at (\d+) steps")),
+    # Without root it would leave out some kinds, unless they are named.
+    Step("faults", f"{RAFTPAY} drill faults --minutes 3 --kinds {','.join(KINDS)} --json", 4, counts.of_fault_drill),
+    Step("changes", f"{PYTHON} -m tests.faults.changes", 2, totals(faults=r" events over (\d+) kills")),
+    Step("upkeep", f"{PYTHON} -m tests.faults.upkeep", 2, totals(payments=r"^([\d,]+) acknowledged, lost 0")),
+]
+# After the tiers the longest come first, so that both cores are busy to the end.
+STEPS = [
+    # The collection also compiles the bytecode that every worker and node would otherwise compile at once.
+    Step("probes", f"{BRANCHES} prepare && {BRANCHES} run {PYTHON} -m pytest --collect-only -qq", 2),
+    Step("check", "make check", 2, totals(files=r"^Success: no issues found in (\d+) source files")),
+    *TIERS,
+    Step("sanitize", "make sanitize", 15, counts.of_sanitizer),
+    Step(
+        "mutants",
+        f"{PYTHON} -m tests.lab.sim.mutations --control 0",
+        15,
+        totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
+    ),
+    Step("dist", "make dist", 10, lines("wheels", r"^dist/.*\.whl$", 1)),
+    Step(
+        "drills",
+        f"make drill-system DISASTERS='{' '.join(DISASTERS)}' SEEDS=",
+        7,
+        lines("drills", r"^The drill passed\.", len(DISASTERS) + 2),
+    ),
+    *FAULTS,
+    Step("fuzz-http", "make fuzz-http", 4, counts.of_pytest),
+    *SIMULATOR,
+    Step("fuzz", "make fuzz INPUTS=2000000", 2, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
+    Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
+    Step("deploy", "make check-deploy", 1),
+    Step("upstream-bugs", "make upstream-bugs", 1, counts.of_pytest),
+    Step(
+        "coverage",
+        f"{BRANCHES} report --at-least 95",
+        0.2,
+        counts.of_coverage,
+        after=tuple(step.name for step in (*TIERS, *SIMULATOR)),
+    ),
+]
+
+
+def names(steps: list[Step]) -> tuple[str, ...]:
+    return tuple(step.name for step in steps)
+
+
+ROWS = [
+    Row("format, lint, types, `deploy/`", ("check", "deploy"), "{files:,} typed files"),
+    Row("tests", (*names(TIERS), "upstream-bugs"), "{tests:,} passed, {skipped:,} skipped"),
+    Row("branch coverage", ("probes", "coverage"), "{percent} %: {reached:,} of {branches:,} branches"),
+    Row("simulator", names(SIMULATOR), "{seeds:,} fresh seeds, {hours:.1f} simulated hours"),
+    Row("mutants", ("mutants",), "{caught} of {mutants} caught"),
+    Row(
+        "real processes",
+        names(FAULTS),
+        "{faults:,} faults, {kills:,} kills at disk changes, {upgrades:,} upgrades, {calls:,} linearizable calls",
+    ),
+    Row("system drills", ("drills",), "{drills} drills"),
+    Row("fuzzers", ("fuzz", "fuzz-http"), "{inputs:,} inputs, {tests:,} tests of the HTTP API"),
+    Row("sanitizers", ("sanitize",), "{tests:,} tests, {transfers:,} transfers"),
+    Row("payment files", ("judge",), "{stories:,} stories"),
+    Row("packages", ("dist",), "{wheels} wheels"),
+]
