@@ -87,6 +87,7 @@ def test_every_defect_is_taken_out_or_said_to_be_out_of_reach() -> None:
 
 def test_what_is_out_of_reach_is_held_by_a_test_that_exists() -> None:
     held_by = [test.partition("::") for entry in UNDETECTABLE for test in entry.held_by]
+    held_by += [mutant.scenario_test.partition("::") for mutant in MUTANTS if mutant.scenario_test]
 
     assert [(path, name) for path, _, name in held_by if name not in _functions_in(ROOT / path)] == []
 

@@ -65,8 +65,7 @@ def _is_caught(mutant: Mutant, arguments: argparse.Namespace) -> bool:
 
 def _row(mutant: Mutant | None, found: Found) -> str:
     """removal: None for the control."""
-    remark = "" if mutant is None else mutant.remark
-    seeds, what = (str(found.seeds), found.describe()) if found.violation else (f"none in {found.seeds}", remark)
+    seeds = str(found.seeds) if found.violation else f"none in {found.seeds}"
     if mutant is not None and mutant.faults:
         seeds += f" of `--faults {','.join(mutant.faults)}`"
     if mutant is not None and mutant.first:
@@ -76,7 +75,7 @@ def _row(mutant: Mutant | None, found: Found) -> str:
     cells = ["", "", "nothing: the control"]
     if mutant is not None:
         cells = [f"`{mutant.name}`", mutant.defects, mutant.taken_out]
-    return f"| {' | '.join(cells)} | {found.nodes} | {seeds} | {what} | {found.cpu_s:.0f} |"
+    return f"| {' | '.join(cells)} | {found.nodes} | {seeds} | {found.describe()} | {found.cpu_s:.0f} |"
 
 
 if __name__ == "__main__":

@@ -165,9 +165,8 @@ MUTANTS: Final = (
         "seed 20000, seed 580",
         "a start relies on marks that the killed process before it has not fsynced",
         (Skipped(Superblock.store_durably, within=recover),),
-        remark="a kill and a power loss have to follow each other closely; "
-        "held by `tests/lab/sim/test_engine_regressions.py`",
-        faults=("torn",),
+        scenario_test="tests/lab/sim/test_engine_regressions.py::"
+        "test_what_a_killed_process_wrote_into_the_marks_outlives_a_power_loss",
     ),
     Mutant(
         "compaction-in-marks",

@@ -46,7 +46,7 @@ def add_through_stock(add: Callable[..., int], engine: Engine, entry: bytes, don
     def enqueue(*_entry: object) -> None:
         del engine.log.add  # Stock appends to the log itself.
         engine.state._applyCommand(entry, None)
-        SyncObj._checkCommandsToApply(engine.state)
+        RaftState._call(engine.state, SyncObj._checkCommandsToApply, engine.state)
 
     engine.log.add = enqueue
     return add(engine, entry, done)
@@ -140,7 +140,8 @@ MUTANTS: Final = (
         "seed 53",
         "proposals pass stock's queue",
         (Around(Engine._add, add_through_stock),),
-        faults=("stall",),
+        scenario_test="tests/lab/sim/test_engine_regressions.py::"
+        "test_a_process_held_up_while_it_proposes_appends_the_command_once",
     ),
     Mutant(
         "read-round",

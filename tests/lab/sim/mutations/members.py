@@ -52,9 +52,7 @@ MUTANTS: Final = (
         "seed 900149",
         "a node hangs up on a member as soon as its removal is in the log, committed or not",
         (Instead(Configurations.since, lambda known, _index: [known.members], within=Membership.addresses),),
-        remark="a removal has to be undone while its member leads without it: none in 400 seeds either; held by "
-        "`tests/raft/test_member_changes.py`",
-        faults=("blackout", "exile", "kill", "membership", "partition"),
+        scenario_test="tests/raft/test_member_changes.py::test_a_member_is_heard_until_its_removal_is_committed",
     ),
     Mutant(
         "empty-disks-do-not-count",

@@ -10,7 +10,8 @@ from tests.lab.sim.mutations.operators import Mutation
 class Mutant:
     """name: as given to the command. defects: what comes back without it, by the ids of docs/internals/raft.md, the
     section of the Raft paper ("5.4.2"), or the seed by which the simulator has found it. taken_out: what the engine
-    does then. nodes: the smallest cluster in which it can matter. remark: why it takes many seeds, "" if it does not.
+    does then. nodes: the smallest cluster in which it can matter. scenario_test: a test, as file::name, that
+    stages what random faults rarely bring about. It is run in place of seeds, and must fail without the safeguard.
     faults: the kinds to run with, all of them if none is named. first: the seed to begin with, where few runs can show
     it. story: what happens to the backup in each run. violation: the check that then fails within a few seeds.
     """
@@ -20,7 +21,7 @@ class Mutant:
     taken_out: str
     mutations: tuple[Mutation, ...]
     nodes: int = 3
-    remark: str = ""
+    scenario_test: str = ""
     faults: tuple[str, ...] = ()
     first: int = 0
     scenario: BackupScenario | None = None

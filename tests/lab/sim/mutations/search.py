@@ -1,12 +1,15 @@
 """Runs seeds against an engine without one of its safeguards, until the first failure."""
 
+import io
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
 from types import FrameType
 from typing import Final
+
+import pytest
 
 from raftpay_lab.sim.simulation import SimPlan, check_kinds, simulate
 from tests.lab.sim.mutations.mutant import Mutant
@@ -43,6 +46,8 @@ class Found:
 
 def search(mutant: Mutant, *, nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
     """Run seeds from `first` on without the safeguard. Raises SafeguardMovedError if the mutation's target is gone."""
+    if mutant.scenario_test:
+        return _run_scenario(mutant)
     began_s, whole_fails = time.process_time(), 0
     kinds = check_kinds(mutant.faults)
     for count, seed in enumerate(range(first, first + seeds), 1):
@@ -53,6 +58,13 @@ def search(mutant: Mutant, *, nodes: int, first: int, seeds: int, requests: int 
             return Found(nodes, count, time.process_time() - began_s, violation, what, whole_fails)
         whole_fails += bool(violation)
     return Found(nodes, seeds, time.process_time() - began_s, whole_fails=whole_fails)
+
+
+def _run_scenario(mutant: Mutant) -> Found:
+    began_s = time.process_time()
+    with taken_out(mutant.mutations), redirect_stdout(io.StringIO()):
+        has_failed = pytest.main([mutant.scenario_test, "--exitfirst"]) is pytest.ExitCode.TESTS_FAILED
+    return Found(mutant.nodes, 0, time.process_time() - began_s, mutant.scenario_test if has_failed else "")
 
 
 def control(nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
