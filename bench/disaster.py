@@ -28,7 +28,6 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
 from raftpay.client import Client
 from raftpay.config import load, render_local
-from raftpay.failover.restore import restore
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -45,6 +44,7 @@ from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotSt
 from raftpay_lab.bench.loads import BenchPayers, Load
 from raftpay_lab.bench.results import CallRecorder
 from raftpay_lab.drills.load import run_load
+from raftpay_lab.drills.restoring import restore
 
 LOAD: Final = Load("shops", "batches of 100", payers=8, batch=100)
 RATE: Final = 20_000

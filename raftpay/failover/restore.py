@@ -11,12 +11,11 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftpay.backup.rebuild import LazyRestore, RebuiltLedger, copy_state, rebuild_ledger, save_snapshot
-from raftpay.backup.repository import BackupRepository, RestoreRecipe, SnapshotObject
+from raftpay.backup.rebuild import RebuiltLedger, copy_state, save_snapshot
+from raftpay.backup.repository import SnapshotObject
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.failover.host_restore import HostRestore, first_members
-from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.configurations import BOOTSTRAP_INDEX, Member, bootstrap_id, decode_members, encode_members
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
@@ -42,42 +41,6 @@ class RestoreSummary:
     due: list[str]
     # How many segments of history the nodes have yet to fetch from the backup.
     missing_segments: int = 0
-
-
-def preview(
-    backups: BackupRepository,
-    recipe: RestoreRecipe,
-    now_ns: int,
-    *,
-    sizes: WindowSizes,
-    on_damage: Callable[[str], None] | None = None,
-) -> RestoreSummary:
-    """Rebuild a ledger from a backup and summarize it, without writing to any data directory."""
-    with rebuild_ledger(backups, recipe, None, sizes, on_damage=on_damage) as state:
-        return summarize(state, now_ns)
-
-
-def restore(
-    backups: BackupRepository,
-    recipe: RestoreRecipe,
-    config: ClusterConfig,
-    now_ns: int,
-    *,
-    sizes: WindowSizes,
-    on_damage: Callable[[str], None] | None = None,
-    is_copy: bool = False,
-    point: str = "",
-    lazy: LazyRestore | None = None,
-) -> RestoreSummary:
-    """Restore a backup into the data directories of a new cluster.
-
-    `on_damage` and `lazy` are passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the
-    errors of `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
-    """
-    state = rebuild_ledger(
-        backups, recipe, scratch_folder(next(iter(config.nodes.values())).data), sizes, on_damage=on_damage, lazy=lazy
-    )
-    return restore_into(recipe.cluster_id, state, config, now_ns, is_copy=is_copy, point=point)
 
 
 def scratch_folder(data: Path) -> Path:

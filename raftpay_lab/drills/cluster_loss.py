@@ -16,13 +16,13 @@ from typing import Final
 
 from raftpay.admin.discovery import survey_cluster
 from raftpay.admin.probe import ask_or_raise
-from raftpay.backup.rebuild import LazyRestore
+from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, open_backups
 from raftpay.client import Client, NodeStatus
 from raftpay.config import ClusterConfig, load, render_local
 from raftpay.errors import NotCommitted
 from raftpay.failover.quorum_loss import execute_plan, make_plan
-from raftpay.failover.restore import RestoreSummary, preview, restore
+from raftpay.failover.restore import RestoreSummary
 from raftpay.ledger import CreateTransferResult, TransferQuery
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
@@ -30,6 +30,7 @@ from raftpay.local.ports import free_pairs
 from raftpay.protocol import DigestAt, Operations, ReadRequest, Request, TransfersRequest
 from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.report import DrillLog, PaymentSums, payments
+from raftpay_lab.drills.restoring import restore
 from raftpay_lab.drills.verification import DrillFinding, LedgerSize, ledger_size, verify_ledger
 
 RECOVERY_TIMEOUT_S: Final = 60.0
@@ -296,8 +297,7 @@ def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe)
         digest=memory.digest,
         snapshot=None,
     )
-    preview(
-        backups, replace(recipe, states={**recipe.states, memory.index: state}), time.time_ns(), sizes=WindowSizes()
-    )
+    with rebuild_ledger(backups, replace(recipe, states={**recipe.states, memory.index: state}), None, WindowSizes()):
+        pass  # The rebuild compares its digest with that of each state.
     said = f"digest {memory.digest[:16]} at log entry {memory.index:,}, as in the memory of {live.status.name}"
     return DrillFinding("the restored ledger is that of the running cluster", True, said)

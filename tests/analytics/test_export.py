@@ -19,7 +19,6 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, FormatVersionError, Rejected
-from raftpay.failover.restore import restore
 from raftpay.ledger import AuditEvent
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
@@ -29,6 +28,7 @@ from raftpay.replica.stored import ReplicaOptions, StoredReplica
 from raftpay.server.writes.requests import build_command, check_single_request
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import run
+from raftpay_lab.drills.restoring import restore
 from tests.analytics import interrupted_export
 from tests.analytics.ledgers import (
     BOOTSTRAP_ID,

@@ -32,7 +32,7 @@ from raftpay.backup.stores.store import FolderStore, open_store
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import ClusterConfig, load, parse, render_local
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
-from raftpay.failover.restore import fill_disks, restore
+from raftpay.failover.restore import fill_disks
 from raftpay.ledger import Ledger
 from raftpay.local.ports import free_pairs
 from raftpay.raft.configurations import BOOTSTRAP_INDEX
@@ -42,6 +42,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from raftpay_lab.drills.restoring import restore
 from tests.cli.usage import assert_usage_error
 from tests.replica.test_replay import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
 

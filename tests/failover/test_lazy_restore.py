@@ -28,7 +28,7 @@ from raftpay.errors import ConfigError, CorruptionError, HistoryMissingError, St
 from raftpay.failover import fence, standby, takeover
 from raftpay.failover.host_restore import HostRestore
 from raftpay.failover.quorum_loss import execute_plan, make_plan, survey_disks, surviving_ledger
-from raftpay.failover.restore import RestoreSummary, restore, restore_into
+from raftpay.failover.restore import RestoreSummary, restore_into
 from raftpay.history.missing import is_partial
 from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
 from raftpay.local.ports import free_pairs
@@ -44,6 +44,7 @@ from raftpay.storage.marker_files import (
 )
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore, StateFile, has_summaries
+from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import BOOTSTRAP_ID, FIRST, SIZES, CountingStore, back_up, batch
 from tests.replica.test_replay import CLUSTER, OPTIONS, content
 from tests.server.cluster import Cluster, cluster_text, run_scenario, until

@@ -30,7 +30,6 @@ from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError
 from raftpay.failover.quorum_loss import execute_plan, make_plan
-from raftpay.failover.restore import restore
 from raftpay.history.missing import MARKER
 from raftpay.ledger import CreateTransferResult
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
@@ -38,6 +37,7 @@ from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.marker_files import HISTORY_KEY_NAME, HISTORY_SOURCE_NAME
 from raftpay.storage.overlay import OverlayDisk
+from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import SIZES, batch
 from tests.backup.test_repository import BOOTSTRAP_ID, cluster
 from tests.failover.test_lazy_restore import BATCHES, OLD, Backup, refund, result_of, running, until_complete

@@ -14,9 +14,9 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import parse
 from raftpay.failover import takeover
-from raftpay.failover.restore import restore
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay_lab.drills.restoring import restore
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, cluster_text, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]

@@ -15,13 +15,13 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.config import parse, render_local
 from raftpay.errors import ClockError
-from raftpay.failover.restore import restore
 from raftpay.ledger import AUDIT_ACCOUNT, AccountQuery
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.configurations import voters
 from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay_cli.root import run
+from raftpay_lab.drills.restoring import restore
 from tests.server.cluster import Cluster, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import running
 
