@@ -2,7 +2,7 @@
 
 import platform
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -11,10 +11,10 @@ from typing import Any, Final
 import msgspec
 
 import raftpay
-from raftpay.admin.discovery import ClusterSurvey, SurveyedNode, survey_cluster
+from raftpay.admin.discovery import ClusterSurvey, SurveyedNode
 from raftpay.admin.probe import ask, ask_all
 from raftpay.errors import ProtocolError
-from raftpay.health.diagnosis import diagnose_cluster, past_findings
+from raftpay.health.diagnosis import past_findings
 from raftpay.health.findings import Diagnosis
 from raftpay.health.observations import ObservedNode
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, Sample
@@ -56,14 +56,6 @@ def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | N
 def automatic_steps(nodes: Sequence[ObservedNode]) -> list[AutomaticStep]:
     """Return the recent automatic actions that any of these nodes reports, oldest first."""
     return sorted({step for node in nodes if node.status is not None for step in node.status.automatic})
-
-
-def diagnose(
-    addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
-) -> Diagnosis:
-    """Query the nodes once and diagnose the cluster's health. The arguments are the same as for `survey_cluster`."""
-    view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
-    return diagnose_cluster(observe(view, certificate), time.time())
 
 
 def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from raftpay.errors import ConfigError, NotCommitted, ProtocolError
+from raftpay.errors import ConfigError, ProtocolError
 from raftpay.health.status_checks import why_not_ready
 from raftpay.protocol import LookupRequest, NodeStatus, Operation, Operations, Reply, Request, RequestType, Token
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
@@ -153,16 +153,6 @@ def ask(
             raise ProtocolError(f"{address} refuses: {answer.error.message}")
         return None
     return decode_value(operation.reply_decoder, answer.result)
-
-
-def ask_or_raise(
-    address: str, operation: Operation[RequestType, Reply], request: RequestType, *, certificate: Path | None = None
-) -> Reply:
-    """Send one request with a long timeout and return the result. Raises NotCommitted if no result arrives."""
-    answer = ask(address, operation, request, timeout_s=LONG_TIMEOUT_S, certificate=certificate)
-    if answer is None:
-        raise NotCommitted(f"the node at {address} gave no answer to {operation.name} within {LONG_TIMEOUT_S:g} s")
-    return answer
 
 
 def call(

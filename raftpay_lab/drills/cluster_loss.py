@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.admin.discovery import survey_cluster
-from raftpay.admin.probe import ask_or_raise
 from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, open_backups
 from raftpay.client import Client, NodeStatus
@@ -31,7 +30,7 @@ from raftpay.protocol import DigestAt, Operations, ReadRequest, Request, Transfe
 from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.report import DrillLog, PaymentSums, payments
 from raftpay_lab.drills.restoring import restore
-from raftpay_lab.drills.verification import DrillFinding, LedgerSize, ledger_size, verify_ledger
+from raftpay_lab.drills.verification import DrillFinding, LedgerSize, ask_or_raise, ledger_size, verify_ledger
 
 RECOVERY_TIMEOUT_S: Final = 60.0
 _SENT_AT_A_TIME: Final = 5_000

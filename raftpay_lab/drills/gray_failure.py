@@ -6,14 +6,16 @@ that of `raftpay doctor`, which is not told the cause.
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
 from typing import Final
 
-from raftpay.admin.doctor import diagnose
-from raftpay.health.findings import Cause
+from raftpay.admin.discovery import survey_cluster
+from raftpay.admin.doctor import ANSWER_TIMEOUT_S, observe
+from raftpay.health.diagnosis import diagnose_cluster
+from raftpay.health.findings import Cause, Diagnosis
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.sickness import USUAL, Sickness
 from raftpay_lab.charts.timeline import Ack, TimeSpan, p50_by_second, pace
@@ -180,3 +182,8 @@ def findings_of(cases: Sequence[GrayCase]) -> Iterator[DrillFinding]:
     yield finding("the doctor blames nothing healthy", wrong, "no finding while calm, and none about another node")
     slow = [case.name for case in cases if is_late(case.healed_s) or is_slow(case)]
     yield finding(f"a payer's p50 is back within twice the calm one after {LIMIT_S:g} s", slow, "in every case")
+
+
+def diagnose(addresses: Mapping[str, str]) -> Diagnosis:
+    """Query the nodes once and diagnose the cluster's health. `addresses` has their client addresses by name."""
+    return diagnose_cluster(observe(survey_cluster(addresses, timeout_s=ANSWER_TIMEOUT_S), None), time.time())

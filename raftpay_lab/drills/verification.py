@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from raftpay.admin.check import ClusterCheck, check_ledgers
-from raftpay.admin.probe import ask_all, ask_or_raise
+from raftpay.admin.probe import LONG_TIMEOUT_S, ask, ask_all
 from raftpay.client.reads import items_of
+from raftpay.errors import NotCommitted
 from raftpay.ledger import AccountRecord, AccountsQuery, CreateTransferResult, TransferQuery, TransferRecord
 from raftpay.protocol import (
     AccountsRequest,
@@ -239,3 +240,13 @@ def verify_ledger(
         same_ledger("the ledger is the same on every node", ledger_check, "digest {} at log entry {:,}"),
     ]
     return LedgerVerdict(findings, missing)
+
+
+def ask_or_raise(
+    address: str, operation: Operation[RequestType, Reply], request: RequestType, *, certificate: Path | None = None
+) -> Reply:
+    """Send one request with a long timeout and return the result. Raises NotCommitted if no result arrives."""
+    answer = ask(address, operation, request, timeout_s=LONG_TIMEOUT_S, certificate=certificate)
+    if answer is None:
+        raise NotCommitted(f"the node at {address} gave no answer to {operation.name} within {LONG_TIMEOUT_S:g} s")
+    return answer

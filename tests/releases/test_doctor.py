@@ -6,9 +6,9 @@ import pytest
 
 from raftpay import AsyncClient
 from raftpay.admin.bootstrap import try_bootstrap
-from raftpay.admin.doctor import diagnose
 from raftpay.health.doctor import Doctor
 from raftpay.protocol import Founded
+from raftpay_lab.drills.gray_failure import diagnose
 from tests.releases.table import RELEASES
 
 
