@@ -10,7 +10,7 @@ expires as a whole keeps its last state until everything else is gone.
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
-from itertools import chain, islice, takewhile
+from itertools import islice, takewhile
 from typing import Final
 
 from raftpay.backup.catalog import PAGE_NAMES, active_history, contiguous_blocks, reach_of
@@ -78,14 +78,6 @@ def expire_tails(
 def remove(backups: BackupRepository, names: Collection[str]) -> None:
     """Remove the objects in parallel, and so in any order. Raises StorageError."""
     parallel_map(backups.store.remove, list(names))
-
-
-def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> _Objects:
-    """Yield the name and the size in bytes of each object that the retention period of `keep_days` no longer needs.
-
-    Removing the objects in this order is safe: the whole period can be restored at any moment.
-    """
-    return chain.from_iterable(_steps(backups, cluster_id, keep_days=keep_days, now_ns=now_ns))
 
 
 def _steps(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> Iterator[_Objects]:

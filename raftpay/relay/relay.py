@@ -170,7 +170,3 @@ class Relay:
                 log_line(_log, logging.INFO, "secrets and certificates reloaded", endpoint=follower.name)
             except ConfigError as error:
                 log_line(_log, logging.ERROR, "not reloaded; the old secrets and certificates stay", why=error)
-
-
-async def relay(client: AsyncClient, endpoints: Endpoints, folder: Path) -> None:
-    await Relay(client, endpoints, folder).run()

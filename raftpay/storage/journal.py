@@ -21,7 +21,7 @@ from typing import Self
 
 import msgspec
 
-from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile
 from raftpay.storage.disk_space import SegmentAllocator
 from raftpay.storage.fsync import SyncGate, SyncJob
@@ -221,16 +221,6 @@ class Journal:
 
     def _header_of(self, segment: JournalSegment) -> SegmentHeader:
         return SegmentHeader(self._superblock.now.cluster, segment.number, segment.first_index, segment.previous_term)
-
-    def is_intact(self, index: int) -> bool:
-        """Return whether the entry is intact on disk. An entry that no longer exists counts as intact."""
-        if not self.first_index <= index <= self.last_index:
-            return True
-        try:
-            self._segment_of(index).read(index, index)
-        except CorruptionError:
-            return False
-        return True
 
     def payload_in_memory(self, index: int) -> bytes | None:
         return self._cache.get(index)

@@ -3,11 +3,13 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 import msgspec
 
 from raftpay.backup.repository import BackupRepository
+from raftpay.backup.retention import _steps
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.ledger import Account, Transfer
@@ -98,3 +100,11 @@ def back_up(
                 replica.journal.sync()
                 take_backup(path, backups, lambda index=index: AppliedState(BOOTSTRAP_ID, index, digests[index]))
     return digests
+
+
+def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> Iterator[tuple[str, int]]:
+    """Yield the name and the size in bytes of each object that the retention period of `keep_days` no longer needs.
+
+    Removing the objects in this order is safe: the whole period can be restored at any moment.
+    """
+    return chain.from_iterable(_steps(backups, cluster_id, keep_days=keep_days, now_ns=now_ns))

@@ -23,6 +23,7 @@ from raftpay.server.node import Node
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.server.test_scrubbing import IDLE, begin, bytes_of, flip, place_of
 from tests.server.test_sealing import SIZES, sealed
+from tests.storage.journal_model import is_intact
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 
@@ -212,7 +213,7 @@ def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluste
             away.rename(target)
 
             await until(lambda: backups.states() and backups.history("test").end > rotten)
-            await until(lambda: chosen.replica.journal.is_intact(rotten))
+            await until(lambda: is_intact(chosen.replica.journal, rotten))
 
     run_scenario(scenario)
 

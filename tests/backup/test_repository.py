@@ -27,7 +27,6 @@ from raftpay.backup.repository import (
     SnapshotObject,
     open_to_write,
 )
-from raftpay.backup.retention import obsolete
 from raftpay.backup.stores.store import FolderStore, open_store
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import ClusterConfig, load, parse, render_local
@@ -43,6 +42,7 @@ from raftpay.storage.journal import Entry
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_lab.drills.restoring import restore
+from tests.backup.ledgers import obsolete
 from tests.cli.usage import assert_usage_error
 from tests.replica.test_replay import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
 

@@ -8,10 +8,11 @@ import pytest
 
 from raftpay.backup import catalog
 from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, SnapshotObject, snapshots_folder
-from raftpay.backup.retention import expire, obsolete
+from raftpay.backup.retention import expire
 from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import Rejected, StorageError
 from raftpay.storage.journal import Entry
+from tests.backup.ledgers import obsolete
 
 DAY_NS = 86_400 * 10**9
 KEY = "pay-1", 7

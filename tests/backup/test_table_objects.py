@@ -8,7 +8,7 @@ import pytest
 
 from raftpay.backup.rebuild import fetch_state
 from raftpay.backup.repository import BackupRepository, SavedState, SnapshotObject
-from raftpay.backup.retention import expire, obsolete, remove
+from raftpay.backup.retention import expire, remove
 from raftpay.backup.stores import store as stores
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import put_snapshot
@@ -17,6 +17,7 @@ from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import SnapshotStore
 from raftpay_lab.sim.world.disk import SimDisk
+from tests.backup.ledgers import obsolete
 from tests.backup.test_retention import put_state
 from tests.storage.test_table_files import CLUSTER, snapshot, table
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from raftpay import Account, AsyncClient, Client, Transaction, Transfer
 from raftpay.errors import ConfigError, Rejected
 from raftpay.relay import endpoints
-from raftpay.relay.relay import relay
+from raftpay.relay.relay import Relay
 from raftpay.times import timestamp_of
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
@@ -178,7 +178,7 @@ def test_a_file_that_is_called_like_a_command_is_run(cluster, tmp_path, monkeypa
 def attempt(cluster, folder, text):
     async def run():
         async with asyncio.timeout(60), AsyncClient(cluster.addresses) as client:
-            await relay(client, endpoints.parse(text, folder / "relay.toml"), folder)
+            await Relay(client, endpoints.parse(text, folder / "relay.toml"), folder).run()
 
     (folder / "secret").write_text(SECRETS[0])
     asyncio.run(run())

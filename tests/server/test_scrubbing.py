@@ -19,6 +19,7 @@ from raftpay.replica import scrubber
 from raftpay.server.node import Node
 from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
 from tests.server.test_sealing import SIZES, pay, results_of, sealed, statement
+from tests.storage.journal_model import is_intact
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 BUSY = "[scrub]\ninterval_s = 0.05\nrate_bytes_max = 1073741824\n"
@@ -105,7 +106,7 @@ def test_an_entry_that_rots_is_written_again_from_memory(run_cluster: RunCluster
                 flip(node, name, place_of(node, 6)[1])
                 await repaired(node)
 
-                assert [node.replica.journal.is_intact(index) for index in (5, 6)] == [True, True]
+                assert [is_intact(node.replica.journal, index) for index in (5, 6)] == [True, True]
                 assert node.replica.journal.entry(5) == before
                 assert node.replica.journal.synced_index == node.replica.journal.last_index
 

@@ -9,6 +9,7 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from raftpay.errors import CorruptionError
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Entry, Journal, JournalOptions, SyncJob
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
@@ -191,3 +192,14 @@ class Bench:
             assert model.first <= journal.first_index <= max(model.first, index + 1)
             model.drop_before(journal.first_index)
         self.pending = ("", 0)
+
+
+def is_intact(journal: Journal, index: int) -> bool:
+    """Return whether the entry is intact on disk. An entry that no longer exists counts as intact."""
+    if not journal.first_index <= index <= journal.last_index:
+        return True
+    try:
+        journal._segment_of(index).read(index, index)
+    except CorruptionError:
+        return False
+    return True
