@@ -1,6 +1,7 @@
 """The command `raftpay reconcile`, which lists the payments that a recovery has lost and can replay them safely."""
 
 import shlex
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -181,7 +182,8 @@ def _compare(settings: CliSettings, args: "_ReconcileArgs") -> int:
                 trusts_ids=args.trust_ids,
             )
             mode = ApplyMode(args.yes, args.dry_run, args.keep_going, args.remember)
-            return apply(settings, read, now.ledger, choices, mode, scope=Scope(compared, gaps))
+            kept = opened.enter_context(tempfile.TemporaryFile())
+            return apply(settings, read, now.ledger, choices, mode, scope=Scope(compared, gaps), kept=kept)
         found = compare(
             old,
             now.ledger,

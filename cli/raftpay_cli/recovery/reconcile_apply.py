@@ -1,6 +1,5 @@
 """Implements `raftpay reconcile --apply`: it shows the plan, replays the lost events, and reports what is left."""
 
-import tempfile
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -50,19 +49,6 @@ class Scope(NamedTuple):
     gaps: Sequence[str]
 
 
-def apply(
-    settings: CliSettings,
-    old: RebuiltLedger,
-    client: Client,
-    choices: PlanOptions,
-    mode: ApplyMode,
-    *,
-    scope: Scope,
-) -> int:
-    with tempfile.TemporaryFile() as kept:
-        return _apply(settings, old, client, choices, mode, scope=scope, kept=kept)
-
-
 def conclusion(exception: str, gaps: Sequence[str]) -> str:
     """Return the sentence that ends a comparison in which nothing is missing."""
     if gaps:
@@ -70,7 +56,7 @@ def conclusion(exception: str, gaps: Sequence[str]) -> str:
     return f"The new ledger has everything that the old one had{exception}."
 
 
-def _apply(
+def apply(
     settings: CliSettings,
     old: RebuiltLedger,
     client: Client,
