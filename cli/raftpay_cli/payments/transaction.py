@@ -128,8 +128,7 @@ def create(
 def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadata: dict[str, str]) -> int:
     """Undo the transaction TARGET with a new transaction: send back what TARGET posted, and void its holds."""
     event = Transaction(given_id or new_id(), metadata=metadata or None, reverses=target_id)
-    with open_client(settings, follows_switch=True) as client:
-        return _send(settings, client, event, is_given=given_id is not None)
+    return _open_and_send(settings, event, given_id)
 
 
 @transaction.command()
@@ -141,10 +140,7 @@ def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadat
 @pass_settings
 def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
     """Capture all open holds of the transaction TARGET, or none, by making a new transaction."""
-    with open_client(settings, follows_switch=True) as client:
-        return _send(
-            settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
-        )
+    return _open_and_send(settings, TransactionSettlement(given_id or new_id(), **given), given_id)
 
 
 @transaction.command()
@@ -154,10 +150,7 @@ def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
 @pass_settings
 def void(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
     """Release the open holds of the transaction TARGET by making a new transaction. What was paid or captured stays."""
-    with open_client(settings, follows_switch=True) as client:
-        return _send(
-            settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
-        )
+    return _open_and_send(settings, TransactionSettlement(given_id or new_id(), **given), given_id)
 
 
 @click.command(cls=CliCommand)
@@ -186,8 +179,7 @@ def close(
             return ExitCode.NOT_COMMITTED
     id_ = given_id or new_id()
     legs = closing_legs(id_, account_id=account_id, credit_account=credit_account)
-    with open_client(settings, follows_switch=True) as client:
-        return _send(settings, client, Transaction(id_, legs, [], metadata or None), is_given=given_id is not None)
+    return _open_and_send(settings, Transaction(id_, legs, [], metadata or None), given_id)
 
 
 @transaction.command("show")
@@ -265,6 +257,11 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
         except ConfigError as error:
             raise ConfigError(f"line {number}: {error}. Nothing was sent") from error
     return list(events.values())
+
+
+def _open_and_send(settings: CliSettings, event: Transaction | TransactionSettlement, given_id: str | None) -> int:
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, event, is_given=given_id is not None)
 
 
 def _send(
