@@ -111,9 +111,6 @@ def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     yield ""
 
 
-if TYPE_CHECKING:
-    from raftpay.admin.deep_check import DeepCheck
-
 DIGEST_SHOWN: int = 16
 
 
@@ -186,8 +183,7 @@ def _check_history(directories: dict[str, Path], outcome: ClusterCheck | None) -
             with suppress(CorruptionError, FormatVersionError):
                 read_identity(path)
     running = None if outcome is None else deep_check.StateDigests(outcome.index, outcome.digests)
-    checked: DeepCheck = deep_check.check_deeply(directories, told=say, running=running)
-    return checked
+    return deep_check.check_deeply(directories, told=say, running=running)
 
 
 def _all_tables(outcome: ClusterCheck | None, history: "DeepCheck | None") -> Iterator[Table | Text | str]:

@@ -104,8 +104,7 @@ def show_account(settings: CliSettings, account_id: str) -> int:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
         return report_not_found("account", account_id, settings)
-    found = record
-    emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    emit(record_json(record), is_json=settings.is_json, table=lambda: [key_value_table(_facts(record))])
     return ExitCode.OK
 
 

@@ -193,8 +193,7 @@ def show_transaction(settings: CliSettings, transaction_id: str) -> int:
         code = report_not_found("transaction", transaction_id, settings)
         say("It may have been refused, or may still arrive: to be sure, send the same again with this id.")
         return code
-    found = record
-    emit(record_json(found), is_json=settings.is_json, table=lambda: _tables(found))
+    emit(record_json(record), is_json=settings.is_json, table=lambda: _tables(record))
     return ExitCode.OK
 
 

@@ -189,8 +189,7 @@ def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
             return code
         if story:
             return _print_story(settings, client.related_transfers(transfer_id))
-    found = record
-    emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    emit(record_json(record), is_json=settings.is_json, table=lambda: [key_value_table(_facts(record))])
     return ExitCode.OK
 
 

@@ -117,9 +117,8 @@ def history(
             return ExitCode.OK
         limit = limit or HISTORY_LIMIT
         lines, has_more = fetch_up_to(partial(_lines, client), query, limit)
-    account = record
     value = {"account": account_id, "lines": [_line_json(line) for line in lines], "has_more": has_more}
-    emit(value, is_json=settings.is_json, table=lambda: [_history_table(account, lines)])
+    emit(value, is_json=settings.is_json, table=lambda: [_history_table(record, lines)])
     if has_more:
         say(_MORE.format(limit))
     return ExitCode.OK
