@@ -459,11 +459,6 @@ def snapshots_folder(cluster_id: str, bootstrap_id: int) -> str:
     return f"snapshots-{cluster_id}-{bootstrap_id:x}"
 
 
-def snapshot_index(name: str) -> int:
-    """Return the index of the last log entry in a snapshot, parsed from the snapshot's object name."""
-    return int(name.rpartition("/")[2].partition("-")[0])
-
-
 def object_name(cluster_id: str, bootstrap_id: int, name: str, digest: str) -> str:
     """Return the name of the backup object that stores a snapshot, or a file that is never replaced."""
     folder, _, rest = name.partition("/")

@@ -14,9 +14,10 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raftpay.backup.catalog import PAGE_NAMES, active_history, contiguous_blocks, reach_of
-from raftpay.backup.repository import BackupHistory, BackupRepository, snapshot_index, state_bytes
+from raftpay.backup.repository import BackupHistory, BackupRepository, state_bytes
 from raftpay.backup.stores.store import abandoned_parts
 from raftpay.backup.stores.threads import parallel_map
+from raftpay.backup.table_objects import snapshot_index
 from raftpay.errors import StorageError
 
 _DAY_NS: Final = 86_400 * 10**9

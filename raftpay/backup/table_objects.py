@@ -87,8 +87,8 @@ class TableObjects:
         While a record that is kept is damaged, every object might be needed, so none is returned.
         """
         sizes = self.sizes()
-        kept = [name for name in sizes if _USES in name.rpartition("/")[2] and _index_in(name) >= base]
-        old = {name: size for name, size in sizes.items() if _index_in(name) < base}
+        kept = [name for name in sizes if _USES in name.rpartition("/")[2] and snapshot_index(name) >= base]
+        old = {name: size for name, size in sizes.items() if snapshot_index(name) < base}
         needed = set[str]()
         for first in range(0, len(kept) if old else 0, PAGE_NAMES):
             for named in parallel_map(self._try_named_in, kept[first : first + PAGE_NAMES]):
@@ -120,9 +120,10 @@ def _record_prefix(snapshot: SnapshotObject) -> str:
     return f"{snapshot.index:020d}{_USES}{snapshot.digest}-"
 
 
-def _index_in(name: str) -> int:
-    return int(name.rpartition("/")[2].partition("-")[0])
-
-
 def _digest_in(name: str) -> str:
     return name.rpartition("-")[2]
+
+
+def snapshot_index(name: str) -> int:
+    """Return the index of a snapshot's last log entry, from the object name of the snapshot or of a table file."""
+    return int(name.rpartition("/")[2].partition("-")[0])

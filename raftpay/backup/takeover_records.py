@@ -73,7 +73,7 @@ class SuccessorRecord:
 
     def claim(self, successor: int) -> None:
         """Record the cluster with this bootstrap id as the successor, unless a successor is recorded already."""
-        self._store.put_new(f"{self._folder}/{_SUCCESSOR}", _checked(f"{successor:x}".encode()))
+        self._store.put_new(f"{self._folder}/{_SUCCESSOR}", with_checksum(f"{successor:x}".encode()))
 
     def successor(self) -> int:
         """Return the successor's bootstrap id, or 0 for none. Raises CorruptionError if the record is damaged."""
@@ -81,7 +81,7 @@ class SuccessorRecord:
         if found is None:
             return 0
         name = found.partition(b" ")[0]
-        if found != _checked(name):
+        if found != with_checksum(name):
             raise CorruptionError(
                 f"{self._folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
                 "ledger. Use that cluster or its backup (`raftpay backup list`). Remove the object only if all nodes "
@@ -157,7 +157,7 @@ def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int) -> l
     return line
 
 
-def _checked(name: bytes) -> bytes:
+def with_checksum(name: bytes) -> bytes:
     return b"%s %08x" % (name, crc32(name))
 
 

@@ -35,7 +35,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final
-from zlib import crc32
 
 import msgspec
 from msgspec import Meta, Struct
@@ -46,7 +45,7 @@ from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.stores.store import ObjectStore, open_store, part_name
 from raftpay.backup.stores.threads import both
-from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.backup.takeover_records import SuccessorRecord, with_checksum
 from raftpay.backup.target import READ_BYTES_MAX
 from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.config import MIB, ClusterConfig
@@ -120,7 +119,7 @@ class ArmingRecord:
 
     def try_follow(self, number: int, new: ArmingState) -> bool:
         """Write `new` as version `number + 1` of the record. Returns False if another writer was faster."""
-        name, data = self._name(number + 1), _checked(msgspec.json.encode(new))
+        name, data = self._name(number + 1), with_checksum(msgspec.json.encode(new))
         return self._store.put_new(name, data) or self._store.get(name) == data
 
     def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
@@ -152,7 +151,7 @@ class ArmingRecord:
         if not number:
             return ArmingState()
         data = self._store.get(self._name(number)) or b""
-        if (text := data.rpartition(b" ")[0]) and data == _checked(text):
+        if (text := data.rpartition(b" ")[0]) and data == with_checksum(text):
             try:
                 return msgspec.json.decode(text, type=ArmingState)
             except ValueError:
@@ -176,10 +175,6 @@ def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
     return next(
         (f"Before this, {old.decision}. No pause undoes that." for old in before if old.decision and until_ns), ""
     )
-
-
-def _checked(text: bytes) -> bytes:
-    return b"%s %08x" % (text, crc32(text))
 
 
 logger = logging.getLogger("raftpay.node")
