@@ -19,7 +19,7 @@ _FORM: Final = re.compile(
     re.ASCII,
 )
 _ISO_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d(?:T|\Z)", re.ASCII)
-_MONTHS: Final = "january february march april may june july august september october november december".split()  # noqa: SIM905 - one line
+MONTHS: Final = "january february march april may june july august september october november december".split()  # noqa: SIM905 - one line
 # Patterns for dates that are not in ISO 8601. In forms like 31/01/2026, either the day or the month may come first.
 _DATES: Final = tuple(
     re.compile(rf"{form}(?=$|[ ,Tt])", re.ASCII)
@@ -103,7 +103,7 @@ def _as_iso(text: str) -> str:
     found = next(filter(None, (form.match(text) for form in _DATES)), None)
     if found is None:
         return text
-    named = [number for number, name in enumerate(_MONTHS, 1) if name.startswith(found["m"].lower())]
+    named = [number for number, name in enumerate(MONTHS, 1) if name.startswith(found["m"].lower())]
     if not (named or found["m"].isdigit()):
         return text
     year, month, day = found["y"], named[0] if named else int(found["m"]), int(found["d"])

@@ -51,10 +51,10 @@ from raftpay.payments.register import (
 from raftpay.payments.spool import CheckedBatches
 from raftpay.payments.submitter import PaymentSubmitter, hold_status, id_probe
 from raftpay.payments.versions import SHOWN_MAX, RunChoice, describe_payment
+from raftpay.times import MONTHS
 
 _YEAR: Final = "(?P<year>20[0-9]{2})"
-_MONTHS: Final = "january february march april may june july august september october november december"
-_MONTH_NUMBERS: Final = {form: number for number, name in enumerate(_MONTHS.split(), 1) for form in (name, name[:3])}
+_MONTH_NUMBERS: Final = {form: number for number, name in enumerate(MONTHS, 1) for form in (name, name[:3])}
 _MONTH_NAME: Final = f"(?<![a-z])(?P<month>{'|'.join(_MONTH_NUMBERS)})"
 _OPTIONAL_TIME: Final = "(?:(?:[01][0-9]|2[0-3])(?:[0-5][0-9]){1,2})?"
 _FORMS: Final = [

@@ -22,9 +22,11 @@ from typing import Final, NamedTuple
 
 from raftpay import money
 from raftpay.errors import ConfigError
+from raftpay.payments.csv_export import ACCOUNT_COLUMNS
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.message import PAYMENTS_MAX
+from raftpay.times import MONTHS
 
 # A pain.001 message groups its payments by debtor. To limit memory, only this many payments are grouped at a time.
 _GROUPED: Final = 50_000
@@ -71,7 +73,6 @@ def _pain001_payment(row: tuple[str, ...]) -> str:
 
 
 ACCOUNTS_MIN: Final = 40
-ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
 PAYMENT_COLUMNS: Final = ("id", "debit_account", "credit_account", "amount", "currency", "code", "reference")
 
 # These are the values of `code`: the kind of an account's owner, and the purpose of a payment.
@@ -95,10 +96,6 @@ _NAMES: Final = (
 )
 _TRADES: Final = (
     "Bakery", "Books", "Bikes", "Cafe", "Cinema", "Garden", "Grocery", "Pharmacy", "Records", "Shoes", "Tea", "Tools",
-)
-_MONTHS: Final = (
-    "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
-    "December",
 )
 # fmt: on
 
@@ -266,12 +263,12 @@ class SampleTown:
 
     def _payment(self, rng: random.Random, group: _MarketAccounts, payment_id: str) -> tuple[str, ...]:
         market, members = group
-        kind = _payment_kind(rng)
+        kind = _kind_at(rng.randrange(100), _PAYMENT_SHARES, CARD)
         person, shop = rng.choice(members[PERSON]), rng.choice(members[SHOP])
         amount = _amount(rng, kind, market)
         if kind in (RENT, CARD) and self._left[person] < amount:
             kind, amount = SALARY, _amount(rng, SALARY, market)
-        month = rng.choice(_MONTHS)
+        month = rng.choice(MONTHS).capitalize()
         if kind == SALARY:
             debit, credit, reference = rng.choice(members[EMPLOYER]), person, f"Salary {month}"
         elif kind == RENT:
@@ -294,21 +291,15 @@ def _kind_of(place: int) -> int:
     first = (EMPLOYER, LANDLORD, SHOP, PERSON)
     if place < len(first):
         return first[place]
-    hundredth = place % 100
-    for kind, share in _ACCOUNT_SHARES:
+    return _kind_at(place % 100, _ACCOUNT_SHARES, PERSON)
+
+
+def _kind_at(hundredth: int, shares: tuple[tuple[int, int], ...], rest: int) -> int:
+    for kind, share in shares:
         if hundredth < share:
             return kind
         hundredth -= share
-    return PERSON
-
-
-def _payment_kind(rng: random.Random) -> int:
-    hundredth = rng.randrange(100)
-    for kind, share in _PAYMENT_SHARES:
-        if hundredth < share:
-            return kind
-        hundredth -= share
-    return CARD
+    return rest
 
 
 def _amount(rng: random.Random, kind: int, market: Market) -> int:
