@@ -133,10 +133,10 @@ class BackgroundHandler(logging.Handler):
         return True
 
 
-def log_through(handler: logging.Handler, level: int = logging.INFO, *, is_json: bool = False) -> None:
+def log_through(handler: logging.Handler, *, is_json: bool = False) -> None:
     """Send raftpay's log lines to the handler, and nowhere else."""
     handler.setFormatter(JsonFormatter() if is_json else LineFormatter())
     root = logging.getLogger("raftpay")
     root.addHandler(handler)
-    root.setLevel(level)
+    root.setLevel(logging.INFO)
     root.propagate = False

@@ -54,8 +54,8 @@ def _character(found: re.Match[str]) -> str:
 class CsvWriter:
     """Writes rows like `csv.writer`, but escapes formulas. Open the file with newline="". None is an empty cell."""
 
-    def __init__(self, file: TextIO, *, line_end: str = "\r\n") -> None:
-        self._writer = csv.writer(file, lineterminator=line_end)
+    def __init__(self, file: TextIO) -> None:
+        self._writer = csv.writer(file)
 
     def writerow(self, cells: Iterable[object]) -> None:
         self._writer.writerow([escape_cell(cell) if isinstance(cell, str) else cell for cell in cells])
