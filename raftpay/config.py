@@ -12,11 +12,14 @@ import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftpay.addresses import is_loopback, split_address
 from raftpay.errors import ConfigError
 from raftpay.former_pickles import loads_older_pickles
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
 KIB: Final = 1024
 MIB: Final = 1024 * 1024
@@ -50,17 +53,7 @@ _SECTIONS: Final = (
     "scrub",
     "history",
 )
-_Section = TypeVar(
-    "_Section",
-    "RaftConfig",
-    "ClocksConfig",
-    "LimitsConfig",
-    "CommitConfig",
-    "JournalConfig",
-    "SnapshotConfig",
-    "ScrubConfig",
-    "HistoryConfig",
-)
+_Section = TypeVar("_Section", bound="DataclassInstance")
 
 
 def _setting(default: float, low: float, high: float) -> Any:  # It returns Any to suit int and float fields.
