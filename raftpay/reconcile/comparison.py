@@ -245,7 +245,7 @@ class LedgerComparison:
             if now.id not in refused and now.transaction_id not in refused:
                 continue
             retry = next_id(now.id)
-            while self._were_refused([retry]) == [True]:
+            while run_slices(self._old.queries.failed_among([retry])):
                 retry = next_id(retry)
             if self._old.lookup_transfers([retry]) != [None] and self._new.lookup_transfers([retry]) == [None]:
                 self._retried[retry] = now
@@ -291,11 +291,6 @@ class LedgerComparison:
             self._pairs_since.add(now)
         if now.flags & (ADJUST | KEEP_REST):
             self._changed[now.hold_id] = max(self._changed.get(now.hold_id, 0), then.timestamp if then else TIME_MAX)
-
-    def _were_refused(self, ids: Sequence[str]) -> list[bool]:
-        """Return for each id whether the old ledger had refused the request with that id."""
-        refused = run_slices(self._old.queries.failed_among(ids))
-        return [id_ in refused for id_ in ids]
 
     def compare_old(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
         """Yield a finding for each transfer in this page of the old ledger that is missing or was made again.
