@@ -17,7 +17,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions clean
+.PHONY: demo dist drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-postgres bench-reads bench-synchronous doctor doctor-calm soak fuzz fuzz-http sanitize judge model spark faults release-check check-deploy upstream-bugs museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -59,6 +59,10 @@ drill-system: .venv
 	$(BIN)/raftpay drill system --unattended
 	$(BIN)/raftpay drill system --unattended --synchronous
 	for seed in $(SEEDS); do $(BIN)/raftpay drill system --seed $$seed || exit 1; done
+
+# The sdist and a manylinux wheel for each Python, in dist/. It needs Linux and a C compiler. ARGS=3.12 builds for one Python.
+dist: .venv/dev
+	$(BIN)/python build_dist.py $(ARGS)
 
 # The README's picture: a failover under load, as Firefox shows it.
 dashboard-picture: .venv .venv/programs

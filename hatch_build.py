@@ -174,21 +174,36 @@ def is_outdated(source: Path) -> bool:
     return not module.exists() or any(module.stat().st_mtime <= path.stat().st_mtime for path in parts_of(source))
 
 
+def crc_of(source: Path) -> int:
+    return crc32(b"".join(path.read_bytes() for path in parts_of(source)))
+
+
+def c_file_of(source: Path) -> Path:
+    """Returns where build_dist.py keeps the translation of exactly this source. It fits every version of Python."""
+    return source.with_suffix(f".{crc_of(source)}.c")
+
+
+def translate(source: Path, target: Path) -> None:
+    """Translates one module to C. Raises CalledProcessError."""
+    command = [sys.executable, "-m", "cython", "-3", str(source), "-o", str(target)]
+    subprocess.run(command, check=True, capture_output=True, text=True)
+
+
 def compile_module(compiler: list[str], source: Path) -> None:
     """Compiles one module, adding the CFLAGS of the environment. Raises OSError and CalledProcessError."""
     module = source.with_suffix(SUFFIX)
-    crc = crc32(b"".join(path.read_bytes() for path in parts_of(source)))
     # NDEBUG removes the asserts in Python's C headers, not ours. Debug information takes time, and would only refer
     # to a C file that is deleted.
-    flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS), f"-DRAFTPAY_SOURCE={crc}"]
+    flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS), f"-DRAFTPAY_SOURCE={crc_of(source)}"]
     flags += shlex.split(os.environ.get("CFLAGS", ""))
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
-        translated, made = Path(folder, "module.c"), Path(folder, module.name)
-        for command in (
-            [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],
-            [*compiler, *flags, str(translated), "-o", str(made)],
-        ):
-            subprocess.run(command, check=True, capture_output=True, text=True)
+        translated = c_file_of(source)
+        if not translated.exists():
+            translated = Path(folder, "module.c")
+            translate(source, translated)
+        made = Path(folder, module.name)
+        command = [*compiler, *flags, str(translated), "-o", str(made)]
+        subprocess.run(command, check=True, capture_output=True, text=True)
         # A running node keeps the module that it has loaded.
         made.replace(module)
 
