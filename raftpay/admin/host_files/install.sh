@@ -1,9 +1,10 @@
 #!/bin/sh
 # Installs and starts what this folder of `raftpay init` holds: a node, a gateway, a relay, or several of them.
 #
-#   sudo sh install.sh WHEEL_OR_CLONE
+#   sudo sh install.sh WHEELS
 #
-# Leave out the argument if raftpay is in /opt/raftpay already. The script can be repeated, and replaces no file.
+# WHEELS is the folder that `make dist` filled, one wheel, or a clone. Leave it out if raftpay is in /opt/raftpay
+# already. The script can be repeated, and replaces no file.
 #
 #   sudo sh install.sh --renew
 #
@@ -111,6 +112,23 @@ renew() {
     done
 }
 
+# pip chooses among the wheels of a folder without an index, where a stranger's package may have the name raftpay.
+install_raftpay() {
+    package=$(realpath "$1")
+    python3 -m venv /opt/raftpay
+    if [ -d "$package" ] && [ ! -f "$package/pyproject.toml" ]; then
+        chosen=$(mktemp -d)
+        trap 'rm -r "$chosen"' EXIT
+        /opt/raftpay/bin/pip download --quiet --no-index --no-deps --only-binary :all: --find-links "$package" \
+            --dest "$chosen" raftpay ||
+            fail "$package has no wheel for $(python3 --version) on $(uname -m). raftpay needs Python 3.11 or newer,
+and the wheels that make dist builds on this processor type"
+        package=$(ls "$chosen"/*.whl)
+    fi
+    /opt/raftpay/bin/pip install --quiet "${package}[server]"
+    [ -e /usr/local/bin/raftpay ] || ln -sf /opt/raftpay/bin/raftpay /usr/local/bin/
+}
+
 # This only warns, because the volume may be mounted later.
 check_backup_folder() {
     [ -f backup-folder ] || return 0
@@ -138,11 +156,10 @@ if [ "${1:-}" = --renew ]; then
     exit
 fi
 if [ $# -gt 0 ]; then
-    [ -e "$1" ] || fail "$1 does not exist, expected raftpay's wheel or a clone of its repository"
-    system python3 -m venv /opt/raftpay
-    system /opt/raftpay/bin/pip install --quiet "$(realpath "$1")[server]"
+    [ -e "$1" ] || fail "$1 does not exist, expected the folder of raftpay's wheels, one of them, or a clone"
+    system install_raftpay "$1"
 fi
-[ -n "$root" ] || [ -x /opt/raftpay/bin/raftpay ] || fail "raftpay is not in /opt/raftpay: name its wheel or a clone"
+[ -n "$root" ] || [ -x /opt/raftpay/bin/raftpay ] || fail "raftpay is not in /opt/raftpay: name its wheels or a clone"
 
 cd "$here"
 units=
