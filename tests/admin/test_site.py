@@ -336,7 +336,9 @@ def test_the_installer_warns_until_the_backup_folder_exists(processes, tmp_path)
     missing = install(tmp_path / "pay/n1", tmp_path / "root")
     (tmp_path / "root/mnt/ann's backup").mkdir(parents=True)
 
-    assert (missing.returncode, shlex.split(missing.stderr.partition("run:")[2])[-1]) == (0, "/mnt/ann's backup")
+    advice = shlex.split(missing.stderr.partition("run:")[2])
+    assert missing.returncode == 0
+    assert advice[-6:] == ["/mnt/ann's backup", "&&", "sudo", "systemctl", "restart", "raftpay@n1"]
     assert install(tmp_path / "pay/n1", tmp_path / "root").stderr == ""
 
 

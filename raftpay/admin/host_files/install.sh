@@ -135,7 +135,9 @@ check_backup_folder() {
     backup=$(cat backup-folder)
     quoted="'$(sed "s/'/'\\\\''/g" backup-folder)'"
     if [ ! -d "$root$backup" ]; then
-        warn "the backup's folder is missing. Mount its volume, then run: sudo install -d -o raftpay -g raftpay $quoted"
+        # The unit lets the node write only to folders that exist at its start.
+        warn "the backup's folder is missing. Mount its volume, then run:
+sudo install -d -o raftpay -g raftpay $quoted && sudo systemctl restart raftpay@$node"
     elif ! system runuser -u raftpay -- test -w "$backup" -a -x "$backup"; then
         warn "the user raftpay cannot write to the backup's folder. Run: sudo chown raftpay: $quoted
 If that user's id differs between the hosts, use a group instead: see docs/operate/backups.md#a-shared-folder"
