@@ -22,8 +22,8 @@ from typing import Final
 
 import msgspec
 
-from raftpay import Client, RaftpayError
-from raftpay.admin.check import check_ledgers
+from raftpay import Client, NotCommitted, RaftpayError
+from raftpay.admin.check import ClusterCheck, check_ledgers
 from raftpay.admin.probe import catch_up_problem
 from raftpay.local.cluster import NodeState
 from raftpay_lab.drills.call_history import verify_history
@@ -58,6 +58,7 @@ class Stage(Enum):
 class UpgradeReport(msgspec.Struct, kw_only=True):
     """upgrades: changes from the old release. pins: changes to the pinned present code. rollbacks: changes back.
 
+    is_compiled: whether both releases ran with their compiled ledgers.
     operations_checked: the calls whose history is linearizable. payments: further ones, which every node has once.
     """
 
@@ -173,7 +174,15 @@ class MixedCluster:
 
 def check_alike(nodes: Nodes, customers: Customers) -> None:
     """Check that the nodes have the same ledger, and that none has logged an error, such as damage that it repaired."""
-    compared = check_ledgers(nodes_of(nodes), deadline_s=DEADLINE_S)
+
+    def try_compare() -> ClusterCheck | None:
+        # On a busy machine, a node may need longer for its digest than `check_ledgers` waits for one answer.
+        with contextlib.suppress(NotCommitted):
+            found = check_ledgers(nodes_of(nodes), deadline_s=DEADLINE_S)
+            return None if found.unreachable else found
+        return None
+
+    compared = nodes.wait(try_compare, 2 * DEADLINE_S, "the nodes have not given their digests of one log entry")
     assert compared.has_equal_digests, f"the digests differ: {compared.digests}"
     for name, address in nodes_of(nodes).items():
         customers.check_changed(name, address)
@@ -182,6 +191,7 @@ def check_alike(nodes: Nodes, customers: Customers) -> None:
 
 
 def check_everything(nodes: Nodes, payers: Payers, customers: Customers, calls: list[PaymentCall | ReadCall]) -> None:
+    check_alike(nodes, customers)
     findings = verify_ledger(nodes_of(nodes), payers).findings
     findings.append(verify_history(calls, nodes.addresses).finding)
     failed = [f"{one.claim}: {one.found}" for one in findings if not one.is_good]
@@ -218,11 +228,12 @@ def faults_until(end_s: float, rng: random.Random, report: UpgradeReport) -> Ite
             yield fault
 
 
-def upgrade_under_faults(folder: Path, minutes: float, report: UpgradeReport, new: Code = PRESENT) -> None:
+def upgrade_under_faults(folder: Path, minutes: float, report: UpgradeReport) -> None:
     """Run the rounds and all checks. Raises AssertionError or RaftpayError for the first that fails."""
     rng = random.Random(f"rounds {report.seed}")
     old = compile_once(LAST)
-    (report.is_compiled,) = old.run(folder, ["is_compiled"])
+    new = PRESENT
+    report.is_compiled = all(code.run(folder, ["is_compiled"]) == [True] for code in (old, new))
     (folder / "backup").mkdir()
     target = (folder / "backup").as_uri()
     with contextlib.ExitStack() as running:
