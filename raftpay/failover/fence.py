@@ -4,8 +4,8 @@
 
 1. After a start, a node acknowledges nothing until it has seen that the backup target names no successor
    (backup/takeover_records.py), and that the target's log matches its own (backup/log_shipper.py).
-2. A leader polls the target every second. Once a successor is recorded, the leader acknowledges nothing more, and
-   closes its ledger with a last entry, which is backed up like any other.
+2. A leader polls the target at least every second. Once a successor is recorded, the leader acknowledges nothing more,
+   and closes its ledger with a last entry, which is backed up like any other.
 
 `LeasedFence` and `UnleasedFence` say what a leader does when it gets no answer. The words in capitals name the steps of
 tests/model/takeover.pml.

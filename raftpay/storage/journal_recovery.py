@@ -1,8 +1,8 @@
 """Recovers a journal when it is opened: tells a torn tail from corruption, and completes interrupted operations.
 
 1. Let K be the first entry that is missing or wrong. Let D be the highest entry known to be synced, according to the
-   superblock, any record before K, or any valid record header after K. If K <= D, the journal is corrupt, and nothing
-   on disk is changed.
+   superblock, any record before K, or any valid record header after K. If K <= D, the journal is corrupt, and none
+   of its entries is changed.
 2. If K > D and some sector of K ends in zeros, its write did not fully reach the disk. This is a torn tail, and is
    erased durably with everything after it. If all its sectors were written, no power failure explains the error, so the
    journal is corrupt. It is also corrupt if K or an earlier entry is found later on, as after a misdirected write.
