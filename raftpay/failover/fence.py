@@ -34,7 +34,7 @@ _INTERVAL_S: Final = 1.0
 # The target is polled at least this many times per lease, so that one slow answer does not stop payments.
 _LOOKS: Final = 4
 # Without a lease, a leader polls the target before it acknowledges if its last poll is older than `_FRESH_S`, as after
-# an election or a pause. It waits at most `_ANSWER_S` for the answer.
+# a pause. It waits at most `_ANSWER_S` for the answer.
 _FRESH_S: Final = 5.0
 _ANSWER_S: Final = 2.0
 # A new leader gets this long to reach the target before its inability to acknowledge is reported as a problem.
@@ -110,6 +110,10 @@ class Fence(ABC):
 
     @abstractmethod
     def _is_poll_recent(self) -> bool: ...
+
+    @abstractmethod
+    def _prepares_to_lead(self) -> bool:
+        """Return whether a follower should poll now, so that it could acknowledge right after an election."""
 
     @abstractmethod
     async def _poll(self, *, is_new_term: bool) -> None:
@@ -209,7 +213,7 @@ class Fence(ABC):
         polls while an entry waits for the synchronous backup: after a takeover, the closing entry waits forever.
         """
         is_unsure = self._succession in (Succession.UNKNOWN, Succession.UNREADABLE)
-        is_due = self._raft.role == "leader" or is_unsure or self._raft.gate.is_holding
+        is_due = self._raft.role == "leader" or is_unsure or self._raft.gate.is_holding or self._prepares_to_lead()
         return self._target.is_used and self._machine.epoch.is_open and is_due
 
     def _is_awaited(self) -> bool:
@@ -304,6 +308,9 @@ class LeasedFence(Fence):
     def _is_poll_recent(self) -> bool:
         return self._left_after_s(self._polled_at) > 0
 
+    def _prepares_to_lead(self) -> bool:
+        return False  # A leader with a lease needs the target in any case.
+
     async def _poll(self, *, is_new_term: bool) -> None:
         """RENEW: the lease runs from the start of the poll, because a successor may claim while it is under way."""
         began_at = self._clocks.lease_now()
@@ -357,6 +364,13 @@ class UnleasedFence(Fence):
 
     def _is_poll_recent(self) -> bool:
         return self._tried_at is not None and self._clocks.age_s(self._tried_at) < _FRESH_S
+
+    def _prepares_to_lead(self) -> bool:
+        # The target may fall silent together with the leader's site. So begin each poll early enough that its
+        # `_ANSWER_S` is over before the last one grows old.
+        if self._succession is not Succession.NONE or self._tried_at is None:
+            return False
+        return self._clocks.age_s(self._tried_at) >= _FRESH_S - _ANSWER_S - _INTERVAL_S
 
     async def _poll(self, *, is_new_term: bool) -> None:
         # Only the first poll of a term records `lease-0`. For the others, reading the successor's name is enough.

@@ -98,7 +98,10 @@ class TargetComparison:
 
 
 def _has_lost_target(health: HealthStats) -> bool:
-    return health.target is not None and health.target.is_in_doubt and not health.target.passed_count
+    """Return whether a node could not acknowledge as a leader: its probes fail, or it has not seen the target yet."""
+    if health.target is None:
+        return False
+    return health.has_seen_target is False or (health.target.is_in_doubt and not health.target.passed_count)
 
 
 class Handover:

@@ -115,6 +115,59 @@ def test_without_a_lease_payments_go_on_while_the_target_is_away_unless_all_node
     run_scenario(scenario)
 
 
+def test_without_a_lease_a_new_leader_does_not_wait_for_a_target_that_fell_silent_with_the_old_one(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers, get = threading.Event(), FolderStore.get
+
+    def silent(store: FolderStore, name: str) -> bytes | None:
+        answers.wait(60)
+        return get(store, name)
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            leader, _ = await begun(cluster, target)
+            followers = await cluster.followers()
+            await until(lambda: all(node.fence.may_acknowledge() for node in followers))
+            # The polls that the followers made at their start grow old, and must be replaced.
+            for node in followers:
+                node.fence._tried_at -= 3600
+            await until(lambda: all(node.fence.may_acknowledge() for node in followers))
+            # Now no wait for the target would end.
+            monkeypatch.setattr(fence, "_FRESH_S", 120.0)
+            monkeypatch.setattr(fence, "_ANSWER_S", 60.0)
+            monkeypatch.setattr(FolderStore, "get", silent)
+            await cluster.close_node(leader)
+
+            assert await is_paid(await cluster.client(await cluster.leader()), "t1")
+            answers.set()
+
+    run_scenario(scenario)
+
+
+def test_a_node_that_restarted_while_the_target_is_away_is_not_fit_to_lead(
+    run_cluster: RunCluster, target: Path, tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            leader, _ = await begun(cluster, target)
+            follower, _ = await cluster.followers()
+            target.rename(tmp_path / "volume")
+            await cluster.close_node(follower)
+            await cluster.start(follower.name)
+            health, seconds = leader.raft.health, []
+            await until(lambda: (told := health.peers.get(follower.name)) and told.target and not told.has_seen_target)
+            health.on_second.append(lambda: seconds.append(leader.raft._handover._is_fit(follower.name)))
+            await until(lambda: len(seconds) > 2)
+
+            assert not seconds[-1]
+
+            (tmp_path / "volume").rename(target)
+            await until(lambda: seconds[-1])
+
+    run_scenario(scenario)
+
+
 def test_a_lease_ends_when_the_backup_falls_behind_though_the_target_answers(
     run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
