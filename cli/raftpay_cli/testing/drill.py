@@ -298,6 +298,12 @@ def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     metavar="N",
     help="How often the healthy cluster is timed with and without delays, for 6 s a turn.  [default: 3]",
 )
+@click.option(
+    "--bucket",
+    default="",
+    metavar="URL",
+    help="Back up to this s3:// prefix of a test server, which falls silent when away. A folder fails at once.",
+)
 @out_option
 @operator_option
 @pass_settings
@@ -311,6 +317,7 @@ def zones(
     near_ms: int,
     far_ms: int,
     turns: int,
+    bucket: str,
     out: Path | None,
 ) -> int:
     """Lose each of three distant sites in turn.
@@ -334,6 +341,7 @@ def zones(
         fault_s=fault_s,
         round_trips=RoundTrips(near_ms, far_ms),
         turns=turns,
+        bucket=_checked_bucket(bucket),
     )
     scope = (
         f"Of three sites, with round trips of {near_ms} and {far_ms} ms, these are lost in turn: "
@@ -341,6 +349,12 @@ def zones(
     )
     drill_log = DrillLog("zones", scope, nodes=len(NODE_ZONES))
     return _run(settings, drill_log, out, lambda folder: drill_zones(options, folder, drill_log, say))
+
+
+def _checked_bucket(url: str) -> str:
+    if url and not url.startswith("s3://"):
+        raise click.UsageError(f"--bucket: found {url!r}, expected s3://BUCKET/PREFIX")
+    return url
 
 
 def _new_node(folder: Path, drill_log: DrillLog) -> None:
@@ -515,10 +529,8 @@ def system(
     if synchronous or bucket:
         if not (synchronous and unattended) or disasters or times != _QUICK:
             raise click.UsageError("--synchronous needs --unattended, and no disasters or times. --bucket needs both")
-        if bucket and not bucket.startswith("s3://"):
-            raise click.UsageError(f"--bucket: found {bucket!r}, expected s3://BUCKET/PREFIX")
         drill_log = DrillLog("system", f"Two sites are lost in turn, and no payment is ({TIMES}; seed {number})")
-        work = partial(drill_synchronous, TIMES, number, drill_log=drill_log, say=say, target=bucket)
+        work = partial(drill_synchronous, TIMES, number, drill_log=drill_log, say=say, target=_checked_bucket(bucket))
         return _run(settings, drill_log, out, work)
     if CUTOFF in disasters:
         if unattended or len(disasters) > 1:

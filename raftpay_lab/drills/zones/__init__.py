@@ -3,7 +3,7 @@
 The modules are:
 - `links` delays the connections between the sites.
 - `placement` runs the nodes, gateways and relays, and takes a site or the backup store away.
-- `http_payers` pays through the gateways.
+- `callers` pay with the Python client, and through the gateways.
 - `distance` measures what the delays cost a healthy cluster.
 - `cases` loses each site in turn under load, and checks the ledger and the webhooks.
 """

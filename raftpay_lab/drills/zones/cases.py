@@ -17,13 +17,10 @@ from raftpay_lab.drills.report import DrillLog, PaymentSums, WebhookCounts, Zone
 from raftpay_lab.drills.system.receiver import WebhookReceiver, serving
 from raftpay_lab.drills.system.sites import SITE_TIMEOUT_S, wait_until
 from raftpay_lab.drills.verification import DrillFinding, finding, ledger_size, too_many, verify_ledger
+from raftpay_lab.drills.zones.callers import TASKS, Caller, HttpCaller
 from raftpay_lab.drills.zones.distance import measure_distance
-from raftpay_lab.drills.zones.http_payers import HttpPayers
 from raftpay_lab.drills.zones.placement import Placement, RoundTrips, running_placement
 
-_PER_S: Final = 25
-# With this many tasks a caller keeps up its rate even when the leader is far away.
-_TASKS: Final = 8
 # The callers pay for this long after a site is back, before the next fault.
 _CALM_S: Final = 1.0
 
@@ -38,15 +35,15 @@ class ZonesOptions:
     round_trips: RoundTrips
     # How often the healthy cluster is measured with and without delays. 0 leaves that out.
     turns: int
+    # The s3:// URL of the backup, or "" for a folder.
+    bucket: str
 
 
 def drill_zones(options: ZonesOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
     receiver = WebhookReceiver()
-    with serving(receiver) as url, running_placement(folder, options.round_trips) as placement:
-        config = placement.cluster.config
-        assert config.backup is not None
-        drill_log.cluster_id = config.cluster_id
-        drill_log.target = config.backup.target
+    with serving(receiver) as url, running_placement(folder, options.round_trips, options.bucket) as placement:
+        drill_log.cluster_id = placement.cluster.config.cluster_id
+        drill_log.target = placement.store.url
         if options.turns:
             say("measuring the healthy cluster with and without delays")
             drill_log.distance = measure_distance(placement, options.turns)
@@ -54,8 +51,8 @@ def drill_zones(options: ZonesOptions, folder: Path, drill_log: DrillLog, say: C
         placement.start_programs(url, receiver.secret)
         addresses = placement.cluster.addresses
         with (
-            Payers(addresses, per_s=_PER_S, tasks=_TASKS, batch=1) as python,
-            HttpPayers(addresses, placement.gateways, per_s=_PER_S, tasks=_TASKS) as http,
+            Caller(addresses) as python,
+            HttpCaller(addresses, placement.gateways) as http,
         ):
             rehearsal = _Rehearsal(placement, python, http, options.fault_s)
             try:
@@ -89,7 +86,7 @@ class _Rehearsal:
         """Let the callers pay for this long, and until each has more answers than its open calls could explain."""
         callers = (self._python, self._http)
         time.sleep(seconds / 2)
-        targets = [caller.answered + _TASKS + 1 for caller in callers]
+        targets = [caller.answered + TASKS + 1 for caller in callers]
         time.sleep(seconds / 2)
         for caller, target in zip(callers, targets, strict=True):
             caller.wait_for_more(target - caller.answered)
@@ -97,7 +94,7 @@ class _Rehearsal:
     def strike(self, zone: str, fault: str, *, is_store_away: bool) -> ZoneCase:
         placement = self._placement
         struck_at = time.monotonic()
-        with placement.store_away() if is_store_away else nullcontext(), placement.struck(zone, fault):
+        with placement.store.away() if is_store_away else nullcontext(), placement.struck(zone, fault):
             self._pay(self._fault_s)
             lasted = TimeSpan(struck_at, time.monotonic())
         self.calm_down()

@@ -19,6 +19,7 @@ from raftpay.errors import ClientError, LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay_lab.drills.node_loss import wait_rebuilt
+from raftpay_lab.drills.system.bucket_route import BucketRoute
 from raftpay_lab.drills.system.shop import fetch
 from raftpay_lab.drills.system.sites import SITE_TIMEOUT_S, is_relay_sending, spawn, wait_until
 from raftpay_lab.drills.zones import FAR, MAIN, NEAR
@@ -67,13 +68,45 @@ class _Program:
             raise LocalClusterError(f"{self.name} does not run: see its log in {self._folder}")
 
 
+class _FolderStore:
+    """A backup folder behind a symlink. While it is away, every call fails at once, as after an unmount."""
+
+    def __init__(self, folder: Path) -> None:
+        (folder / "store" / "ledger").mkdir(parents=True)
+        self._mount = folder / "mount"
+        self._mount.symlink_to("store")
+        self.url = (self._mount / "ledger").as_uri()
+        self.environment: dict[str, str] = {}
+
+    @contextmanager
+    def away(self) -> Iterator[None]:
+        self._mount.unlink()
+        yield
+        self._mount.symlink_to("store")
+
+
+class _BucketStore:
+    """A bucket behind a proxy. While it is away, every call hangs, as after the loss of its site."""
+
+    def __init__(self, url: str, route: BucketRoute) -> None:
+        self.url = url
+        self.environment = route.environment
+        self._route = route
+
+    @contextmanager
+    def away(self) -> Iterator[None]:
+        self._route.is_cut = True
+        yield
+        self._route.is_cut = False
+
+
 class Placement:
     """The running sites. Use `running_placement` to get one."""
 
-    def __init__(self, cluster: LocalCluster, links: DelayedLinks, mount: Path) -> None:
+    def __init__(self, cluster: LocalCluster, links: DelayedLinks, store: _FolderStore | _BucketStore) -> None:
         self.cluster = cluster
         self.links = links
-        self._mount = mount
+        self.store = store
         self._programs: list[_Program] = []
         # The gateways' ports, that of the main site first.
         self.gateways: list[int] = []
@@ -129,14 +162,6 @@ class Placement:
         return preferred[0]
 
     @contextmanager
-    def store_away(self) -> Iterator[None]:
-        """Take the backup store away from all nodes during the context, like a lost network mount."""
-        store = self._mount.readlink()
-        self._mount.unlink()
-        yield
-        self._mount.symlink_to(store)
-
-    @contextmanager
     def struck(self, zone: str, fault: str) -> Iterator[None]:
         """Let one of ZONE_FAULTS strike a site during the context."""
         cluster = self.cluster
@@ -166,17 +191,16 @@ class Placement:
 
 
 @contextmanager
-def running_placement(folder: Path, round_trips: RoundTrips) -> Iterator[Placement]:
-    """Run the five nodes in this folder during the context. The links have no delays until they are switched on."""
-    (folder / "store" / "ledger").mkdir(parents=True)
-    mount = folder / "mount"
-    mount.symlink_to("store")
-    ports = _write_config(folder, (mount / "ledger").as_uri(), round_trips)
-    with (
-        closing(DelayedLinks(ports)) as links,
-        LocalCluster(folder, is_new=True) as cluster,
-        closing(Placement(cluster, links, mount)) as placement,
-    ):
+def running_placement(folder: Path, round_trips: RoundTrips, bucket: str) -> Iterator[Placement]:
+    """Run the five nodes in this folder during the context. The links have no delays until they are switched on.
+
+    The backup goes to the URL `bucket`, or into the folder if that is "".
+    """
+    with ExitStack() as stack:
+        store = _BucketStore(bucket, stack.enter_context(closing(BucketRoute()))) if bucket else _FolderStore(folder)
+        links = stack.enter_context(closing(DelayedLinks(_write_config(folder, store.url, round_trips))))
+        cluster = stack.enter_context(LocalCluster(folder, is_new=True, environment=store.environment))
+        placement = stack.enter_context(closing(Placement(cluster, links, store)))
         placement.settle()
         yield placement
         cluster.kill_all()

@@ -103,3 +103,11 @@ def test_the_main_site_and_the_store_are_lost_and_no_payment_or_webhook(full_dri
     ]
     assert report["webhooks"]["received"] == report["acknowledged"] > 0
     assert report["distance"]["callers_per_s"] > 0
+
+
+def test_a_bucket_falls_silent_with_the_main_site(full_drill, tmp_path: Path, bucket: str) -> None:
+    case = "--on=main", "--kinds=silence", "--store=away"
+
+    report = drill("zones", *case, "--turns=0", f"--bucket={bucket}", "--out", str(tmp_path))
+
+    assert (report["target"], [one["lost"] for one in report["zone_cases"]]) == (bucket, [0])

@@ -1,8 +1,8 @@
-"""Pays through gateways at several sites, as an application must that is to survive the loss of one."""
+"""The two applications of the drill: one pays with the Python client, the other through gateways at several sites."""
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
 import aiohttp
@@ -11,20 +11,35 @@ from raftpay.client import AsyncClient
 from raftpay.errors import LocalClusterError, OutcomeUnknown
 from raftpay.ledger import Transfer
 from raftpay.local.ports import LOOPBACK
-from raftpay_lab.drills.load import Payers
+from raftpay_lab.drills.load import Payers, T
 from raftpay_lab.drills.system.shop import GatewayAnswer, classify_reply
 
 # After this long without a reply, the same request goes to the next gateway too. Its id makes that safe.
 NEXT_GATEWAY_AFTER_S: Final = 0.25
+_PER_S: Final = 25
+# With this many tasks a caller keeps up its rate even when the leader is far away.
+TASKS: Final = 8
 
 
-class HttpPayers(Payers):
-    """Sends single payments to the first of `gateways`, which are ports, and to the next if it fails or is late."""
+class Caller(Payers):
+    """Sends single payments at a low rate. A latency counts from the first attempt, so no backlog is part of it."""
+
+    def __init__(self, addresses: Iterable[str]) -> None:
+        super().__init__(addresses, per_s=_PER_S, tasks=TASKS, batch=1)
+
+    async def _run_to_completion(
+        self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
+    ) -> bool:
+        return await super()._run_to_completion(call, client, work, time.monotonic())
+
+
+class HttpCaller(Caller):
+    """Sends each payment to the first of `gateways`, which are ports, and to the next if it fails or is late."""
 
     _session: aiohttp.ClientSession
 
-    def __init__(self, addresses: Iterable[str], gateways: Sequence[int], *, per_s: float, tasks: int) -> None:
-        super().__init__(addresses, per_s=per_s, tasks=tasks, batch=1)
+    def __init__(self, addresses: Iterable[str], gateways: Sequence[int]) -> None:
+        super().__init__(addresses)
         self._gateways = gateways
 
     async def _generate(self) -> None:
