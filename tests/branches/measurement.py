@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib.util import MAGIC_NUMBER, cache_from_source
 from pathlib import Path
-from zlib import crc32
 
 import msgspec
 
@@ -77,7 +76,7 @@ class Measurement:
         copy.parent.mkdir(parents=True, exist_ok=True)
         if source.suffix == ".pyx":
             # raftpay uses only extensions that were compiled from its sources.
-            crc = crc32(b"".join(part.read_bytes() for part in hatch_build.parts_of(source)))
+            crc = hatch_build.crc_of(source)
             text = text.replace("SOURCE_CRC = RAFTPAY_SOURCE", f"SOURCE_CRC = {crc}")
             text += CYTHON_MAPPING.format(path=self._reached)
             # Cython takes a module's full name from the packages around it.

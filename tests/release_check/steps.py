@@ -62,11 +62,11 @@ STEPS = [
     ),
     *FAULTS,
     Step("fuzz-http", "make fuzz-http", 4, counts.of_pytest),
+    Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     *SIMULATOR,
-    Step("fuzz", "make fuzz INPUTS=2000000", 2, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("deploy", "make check-deploy", 1),
-    Step("upstream-bugs", "make upstream-bugs", 1, counts.of_pytest),
+    Step("upstream-bugs", "make upstream-bugs", 2, counts.of_pytest),
     Step(
         "coverage",
         f"{BRANCHES} report --at-least 95",
