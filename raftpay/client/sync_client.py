@@ -19,9 +19,11 @@ from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, Async
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.core import arguments_from_env
 from raftpay.client.creation import EventCreation
+from raftpay.client.outcomes import Outcome
 from raftpay.client.reads import items_of
 from raftpay.client.reports import BalanceAggregator, first_page_query, later_pages
 from raftpay.client.runner import ClientCall, LoopRunner
+from raftpay.client.transactions import TransactionOutcome
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import (
     Account,
@@ -32,6 +34,8 @@ from raftpay.ledger import (
     BalanceSheet,
     BalancesQuery,
     Change,
+    CreateAccountResult,
+    CreateTransferResult,
     GroupTotals,
     HoldsQuery,
     Transaction,
@@ -55,14 +59,14 @@ def _blocking(
         wait_s = check_wait(cast(float, options.get("wait_s", 0.0)))
         return client._run(lambda inner: method(inner, *args, **options), deadline_s, wait_s)
 
-    update_wrapper(call, method)
+    _describe_as(call, method)
     return call
 
 
 def _writing(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], kind: type | None = None
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], kind: type
 ) -> Callable[Concatenate["Client", P], T]:
-    """Wrap a method of AsyncClient that creates events of this kind, or of its first argument's, as a blocking method.
+    """Wrap a method of AsyncClient that creates events of this kind as a blocking method.
 
     The first argument is the events, one event, or the id of one. The wrapper tracks the ids that may have taken
     effect. The AsyncClient cannot, if the write never reaches its thread or if the caller is interrupted.
@@ -73,7 +77,7 @@ def _writing(
         given: Any = args[0] if args else options.get(first)
         one = Transaction(given) if isinstance(given, str) else given  # Only an event's id is looked at.
         events = given if isinstance(given, list | tuple) else [one]
-        creation = _creation_of(client._client, kind or type(given))
+        creation = _creation_of(client._client, kind)
         deadline_s = cast(float | None, options.get("deadline_s"))
         try:
             return client._run(lambda inner: method(inner, *args, **options), deadline_s)
@@ -85,14 +89,21 @@ def _writing(
             creation.mark_in_doubt(events)
             raise
 
-    update_wrapper(call, method)
+    _describe_as(call, method)
     return call
 
 
+def _describe_as(call: Any, method: Callable[..., object]) -> None:
+    """Give a wrapper the method's name, text and signature, but no link to it: a mock would then be a coroutine."""
+    update_wrapper(call, method)
+    del call.__wrapped__
+    call.__signature__ = signature(method)
+
+
 def _creation_of(client: AsyncClient, kind: type) -> EventCreation[Any, Any]:
-    if issubclass(kind, Account):
+    if kind is Account:
         return client.account_creation
-    return client.transaction_creation if issubclass(kind, Transaction) else client.transfer_creation
+    return client.transaction_creation if kind is Transaction else client.transfer_creation
 
 
 class Client:
@@ -151,21 +162,85 @@ class Client:
         if (runner := _close_own(self._runners)) is not None:
             runner.join()
 
-    create = _writing(AsyncClient.create)
+    _create_account = _writing(AsyncClient.create, Account)
     create_accounts = _writing(AsyncClient.create_accounts, Account)
-    create_account = _writing(AsyncClient.create_account, Account)
     create_transfers = _writing(AsyncClient.create_transfers, Transfer)
-    create_transfer = _writing(AsyncClient.create_transfer, Transfer)
     hold = _writing(AsyncClient.hold, Transfer)
     capture = _writing(AsyncClient.capture, Transfer)
     void = _writing(AsyncClient.void, Transfer)
     refund = _writing(AsyncClient.refund, Transfer)
     create_transactions = _writing(AsyncClient.create_transactions, Transaction)
-    create_transaction = _writing(AsyncClient.create_transaction, Transaction)
-    reverse_transaction = _writing(AsyncClient.reverse_transaction, Transaction)
     post_transaction = _writing(AsyncClient.post_transaction, Transaction)
     void_transaction = _writing(AsyncClient.void_transaction, Transaction)
     close_account = _writing(AsyncClient.close_account, Transaction)
+
+    # These call the methods above, which a subclass may override to see every write.
+
+    def create_account(
+        self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcome[CreateAccountResult]:
+        """Open one account."""
+        return self.create_accounts([account], deadline_s=deadline_s, sent_before=sent_before)[0]
+
+    def create_transfer(
+        self,
+        transfer: Transfer,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
+    ) -> Outcome[CreateTransferResult]:
+        """Make one transfer. Concurrent calls from many threads share requests."""
+        return self.create_transfers(
+            [transfer], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )[0]
+
+    def create_transaction(
+        self,
+        transaction: Transaction,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
+    ) -> TransactionOutcome:
+        """Make one transaction. Concurrent calls share requests."""
+        return self.create_transactions(
+            [transaction], deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )[0]
+
+    def reverse_transaction(
+        self,
+        transaction_id: str,
+        target_id: str,
+        metadata: dict[str, str] | None = None,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Undo all legs of the transaction `target_id` atomically, with a new transaction named `transaction_id`."""
+        reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
+        return self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
+
+    def create(
+        self,
+        request: Account | Transfer | Transaction,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+        wait_for_backup: bool = False,
+    ) -> Outcome[CreateAccountResult | CreateTransferResult]:
+        """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
+        if isinstance(request, Account):
+            return self._create_account(
+                request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+        if isinstance(request, Transaction):
+            return self.create_transaction(
+                request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+        return self.create_transfer(
+            request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+        )
 
     def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""

@@ -87,6 +87,28 @@ def test_a_call_blocks_until_its_results_are_there() -> None:
         assert client.create_transfer(transfer("t3")).is_ok
 
 
+def test_a_subclass_sees_single_transfers_in_its_create_transfers() -> None:
+    seen = []
+
+    class Audited(Client):
+        def create_transfers(self, transfers, **options):
+            seen.extend(one.id for one in transfers)
+            return super().create_transfers(transfers, **options)
+
+    with background() as peer, Audited([peer.node.address]) as client:
+        client.create_transfer(transfer("t1"))
+        client.create(transfer("t2"))
+
+    assert seen == ["t1", "t2"]
+
+
+def test_no_method_passes_for_a_coroutine_function_with_mocks() -> None:
+    """Newer versions of `unittest.mock` unwrap a method before they decide whether its mock is asynchronous."""
+    methods = inspect.getmembers(Client, inspect.isfunction)
+
+    assert [name for name, method in methods if inspect.iscoroutinefunction(inspect.unwrap(method))] == []
+
+
 def test_the_twins_have_the_same_methods() -> None:
     def signatures(kind: type) -> dict[str, str]:
         return {
