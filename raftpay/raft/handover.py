@@ -394,7 +394,7 @@ class Handover:
         answering = [name for name in self._successors(_DISTANT_LACKING_MAX) if name not in self._health.silent]
         well = [name for name in answering if not engine.cross_checks.clocks.is_off(name)]
         is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
-        fit = [name for name in self._successors(_LACKING_MAX) if name in preferred and name not in self._unfit]
+        fit = [name for name in well if name in preferred and name not in self._unfit]
         fit = [name for name in fit if not engine.membership.history.is_known_partial(name)]
         if not is_calm or not fit:
             self._healthy_since_s = max(self._healthy_since_s, self._now())

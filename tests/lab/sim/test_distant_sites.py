@@ -39,11 +39,12 @@ def three_sites() -> Simulation:
     return simulation
 
 
-def test_leadership_returns_under_load_although_the_far_site_always_lags(monkeypatch) -> None:
+@pytest.mark.parametrize("preferred", ["n1", "n4"])
+def test_leadership_returns_under_load_although_the_far_site_always_lags(monkeypatch, preferred) -> None:
     monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 0.5)
     with closing(three_sites()) as simulation, without_logs_and_gc():
         simulation.begin()
-        main, _, near, far, _ = simulation.members
+        _, _, near, far, _ = simulation.members
         leader_of(simulation.members).hand_over(near.name)
         simulation._wait(1)
         assert leader_of(simulation.members) is near
@@ -64,9 +65,10 @@ def test_leadership_returns_under_load_although_the_far_site_always_lags(monkeyp
         simulation._wait(0.2)
         raft = near.process.raft
         assert raft.last_index - raft._engine.match_index(far.name) > handover._LACKING_MAX
-        configure(simulation, preferred_leaders=(main.name,))
+        configure(simulation, preferred_leaders=(preferred,))
+        wanted = simulation.members[NAMES.index(preferred)]
 
-        simulation._pass_time(simulation.schedule.now_s + 2, lambda: leader_of(simulation.members) is main)
+        simulation._pass_time(simulation.schedule.now_s + 2, lambda: leader_of(simulation.members) is wanted)
 
-        assert leader_of(simulation.members) is main
+        assert leader_of(simulation.members) is wanted
         shop.loop.die()
