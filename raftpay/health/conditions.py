@@ -326,7 +326,8 @@ CONDITIONS: Final = {
     "damage": HealthCondition(
         "{node} has damaged files",
         Alert("Damage", "5m", "raftpay_damaged > 0"),
-        "Bring all nodes up. If it stays, stop it and run `raftpay node rebuild --name {node}`.",
+        "Bring all nodes up. If all of them have damaged the same file, copy it from a data directory that `raftpay "
+        "restore --copy` makes. Otherwise, if it stays, stop the node and run `raftpay node rebuild --name {node}`.",
         when="The doctor also reports repairs of the last 15 minutes.",
         effect="The node stops if it needs one of them. The others have copies.",
         cause=Cause.DAMAGE,

@@ -23,7 +23,7 @@ from raftpay.history.chain import Manifest, catalog_name, file_name, lookup_name
 from raftpay.history.chain_reader import ChainReader
 from raftpay.history.columns import TABLES, Numbers, SegmentColumns, TableSchema, genesis, segment_of
 from raftpay.history.derivation import BackgroundDeriver
-from raftpay.history.files import parts_of, publish, sha256, state_file
+from raftpay.history.files import is_intact, parts_of, publish, sha256, state_file
 from raftpay.history.groups import GroupFiles
 from raftpay.history.index.account_index import AccountSegmentIndex
 from raftpay.history.index.catalog import CatalogEntry, SealedSegments
@@ -483,7 +483,7 @@ class Archive:
         return self.sealed.headers[number] if 0 <= number < self.segments else None
 
     def _segment(self, number: int) -> tuple[SegmentColumns, Manifest]:
-        """Read a sealed segment. Raises CorruptionError if one of its files is corrupt or missing."""
+        """Read a sealed segment. Raises DamagedFileError if one of its files is corrupt or missing."""
         if number >= self.segments:  # During startup, the index may cover segments that are not loaded yet.
             raise CorruptionError(f"segment {number} is needed to rebuild the index, and has not been opened yet")
         if number in self.sealed.missing:
@@ -491,8 +491,14 @@ class Archive:
         manifest = self.sealed.headers[number].manifest
         for name in manifest.file_names:
             if not self.disk.exists(name):
-                raise CorruptionError(f"{name} is missing. {REBUILD_ADVICE}")
-        return self._chain_reader.segment(manifest), manifest
+                raise DamagedFileError(name, f"{name} is missing. {REBUILD_ADVICE}")
+        try:
+            return self._chain_reader.segment(manifest), manifest
+        except CorruptionError as error:
+            for file in self.sealed.headers[number].files:
+                if not is_intact(self.disk, file):
+                    raise DamagedFileError(file.name, str(error)) from error
+            raise
 
     # ---- Repairing damaged files
 

@@ -33,6 +33,19 @@ _NO_FILES: Final[dict[str, list[str]]] = {}
 NO_SUBSTITUTES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
+def try_read_lookup_header(disk: Disk, name: str) -> LookupHeader | None:
+    """Return the header of the lookup file `name`, or None if it is missing, corrupt or does not match its name."""
+    if (file := try_open_derived(disk, name)) is None:
+        return None
+    try:
+        found = read_header(file)[0]
+        return found if lookup_name(found.manifest) == name else None
+    except CorruptionError:
+        return None
+    finally:
+        file.close()
+
+
 class ChainReader:
     """Lists and reads the segments in a data directory, using `store` to decode their files."""
 
@@ -78,16 +91,7 @@ class ChainReader:
         return manifest_from_metadata(name, self._store.about(name, read_whole(self._disk, name)))
 
     def header(self, name: str) -> LookupHeader | None:
-        """Return the header of the lookup file `name`, or None if it is missing, corrupt or does not match its name."""
-        if (file := try_open_derived(self._disk, name)) is None:
-            return None
-        try:
-            found = read_header(file)[0]
-            return found if lookup_name(found.manifest) == name else None
-        except CorruptionError:
-            return None
-        finally:
-            file.close()
+        return try_read_lookup_header(self._disk, name)
 
     def segment(self, manifest: Manifest, instead: Mapping[str, str] = NO_SUBSTITUTES) -> SegmentColumns:
         """Read all rows of a segment. Raises CorruptionError if they are unreadable or do not match the digest.

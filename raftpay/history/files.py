@@ -56,3 +56,11 @@ def try_open_derived(disk: Disk, name: str) -> DiskFile | None:
         if getattr(error.__cause__, "errno", None) in (errno.EACCES, errno.EIO, errno.EISDIR, errno.ELOOP):
             return None
         raise
+
+
+def is_intact(disk: Disk, file: StateFile) -> bool:
+    """Return whether the file is on the disk, with its size and digest."""
+    try:
+        return disk.exists(file.name) and state_file(disk, file.name) == file
+    except CorruptionError:
+        return False

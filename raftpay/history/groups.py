@@ -6,9 +6,8 @@ of its lookup files.
 
 from collections.abc import Iterable
 
-from raftpay.errors import CorruptionError
 from raftpay.history.chain import catalog_name, is_catalog, list_name, number_in
-from raftpay.history.files import publish, sha256, state_file
+from raftpay.history.files import is_intact, publish, sha256, state_file
 from raftpay.history.index.catalog import Catalog, SealedSegments, read_catalog
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -37,7 +36,7 @@ class GroupFiles:
         An intact copy of the catalog's file list shows that this node wrote those very files.
         """
         is_next = catalog.manifest(0).previous == (self._sealed.manifest(-1).digest if self._sealed else genesis)
-        return is_next and len(catalog.entries) == self._size and self._is_here(catalog.listed)
+        return is_next and len(catalog.entries) == self._size and is_intact(self._disk, catalog.listed)
 
     def load_lists(self, named: Iterable[StateFile]) -> None:
         """Use the lists that a snapshot names, as they are on this disk."""
@@ -51,7 +50,7 @@ class GroupFiles:
             group = sealed.headers[part]
             data, last = encode_list([file for header in group for file in header.files]), group[-1].manifest
             file = StateFile(list_name(last), len(data), sha256(data))
-            if not self._is_here(file):
+            if not is_intact(self._disk, file):
                 yield from publish(self._disk, file.name, [data])
             # A start trusts a catalog without looking for its segments, so write none while any is missing.
             catalog = sealed.catalog(part, file)
@@ -64,9 +63,3 @@ class GroupFiles:
         """Write the files of the group that has the segment `number` again, and those of all later groups."""
         self.lists = self.lists[: number // self._size]
         yield from self.write()
-
-    def _is_here(self, file: StateFile) -> bool:
-        try:
-            return self._disk.exists(file.name) and state_file(self._disk, file.name) == file
-        except CorruptionError:
-            return False

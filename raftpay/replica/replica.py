@@ -67,7 +67,7 @@ class JobRunner:
 
 # A read that meets a damaged index scans history instead. If it must scan more segments than this, a leader hands over.
 _SCANNED_SEGMENTS_MAX: Final = 4
-# An entry that needs a damaged table file is tried again after this long, if the file could not be repaired.
+# An entry that needs a damaged file is tried again after this long, unless it is a table file that was repaired.
 _REPAIR_RETRY_S: Final = 1.0
 
 logger = logging.getLogger("raftpay.node")
@@ -140,10 +140,10 @@ class Replica:
         self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time, raft.snapshots.note_shrunk)
         self.fetcher = parts.fetcher(self.archive, raft, self.background)
         self.fetcher.on_complete.append(self._history_completed)
-        self.jobs = JobRunner(parts.steps(loop), self.fetcher, self._table_damaged)
+        self.jobs = JobRunner(parts.steps(loop), self.fetcher, self._file_damaged)
         raft.snapshots.is_worthwhile = self.ledger.has_accounts_to_store
-        raft.files.on_damaged.append(self._table_damaged)
-        self.sealer.on_damaged.append(self._table_damaged)
+        raft.files.on_damaged.append(self._file_damaged)
+        self.sealer.on_damaged.append(self._file_damaged)
         raft.health.on_second.append(self._check_summaries)
         self.machine.join(self)
         self.machine.on_applied += self._choose_lookup_layout, self.sealer.look
@@ -224,8 +224,8 @@ class Replica:
 
     # ---- failures
 
-    def _table_damaged(self, name: str) -> None:
-        if is_table_file(name) and name in self.scrubber.table_files:
+    def _file_damaged(self, name: str) -> None:
+        if is_segment_file(name) or (is_table_file(name) and name in self.scrubber.table_files):
             self.scrubber.check_soon(name)
 
     def _index_damaged(self, segments: int) -> None:

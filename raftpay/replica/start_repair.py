@@ -1,39 +1,69 @@
-"""Fetches from peers the damaged or missing files that keep a node from starting. scrubber.py does so while it runs.
+"""Fetches from peers what is damaged or missing, and keeps a node from starting. scrubber.py does so while it runs.
 
-A snapshot names each of its files with a digest, so any peer's copy can be verified. No leader is needed, which matters
-if the damage is why there is none. A damaged journal or hard state cannot be repaired in this way.
+| damaged | replaced by |
+| --- | --- |
+| a table file, or a file of history | a peer's copy, which must have the digest that the snapshot names |
+| a journal entry | a peer's copy of the same entry (storage/journal_salvage.py) |
+| a snapshot, or what no peer has any more | a peer's snapshot with its files, and the entries after that |
+| a file of history that no snapshot names | nothing: it is removed, and sealed again from the log |
+
+No leader is needed, which matters if the damage is why there is none. The node serves what it has meanwhile, so all
+nodes may be in this state at once. It keeps every entry that it has acknowledged, and so keeps its vote. A damaged hard
+state cannot be repaired, because no peer knows for whom this node has voted.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
-from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, StorageError
+from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError
+from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
+from raftpay.history.chain import lookup_of
+from raftpay.history.chain_reader import try_read_lookup_header
+from raftpay.history.files import is_intact
 from raftpay.history.missing import is_partial
-from raftpay.history.verification import check_file
 from raftpay.log import log_line
 from raftpay.raft.io.file_peer import FilePeer
-from raftpay.raft.io.file_transfer import write_chunk
+from raftpay.raft.io.file_transfer import entry_name, write_chunk
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport
 from raftpay.raft.log import RaftLog
 from raftpay.raft.options import RaftOptions
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
-from raftpay.storage.advice import REBUILD_ADVICE, without_advice
+from raftpay.storage.advice import COPY_ADVICE, REBUILD_ADVICE, without_advice
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
-from raftpay.storage.snapshots import SnapshotStore, StateFile, expand_file_lists, is_segment_file, part_name
-from raftpay.storage.table_files import is_table_file
+from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
+from raftpay.storage.snapshots import (
+    SnapshotInfo,
+    SnapshotResult,
+    SnapshotStore,
+    StateFile,
+    expand_file_lists,
+    first_to_fetch,
+    is_segment_file,
+    part_name,
+    snapshot_name,
+)
+from raftpay.storage.table_files import is_replaceable, is_table_file
 
 logger = logging.getLogger("raftpay.node")
 
-# The node waits this long for peers that are not up yet. Then it exits, and tries again when it is restarted.
+# The node waits this long for peers that are down or under repair. Then it exits, and tries again when it is restarted.
 PEERS_WAIT_S: Final = 15.0
+# A peer that is under repair is asked again this often, because it may have fetched more.
+_ASK_AGAIN_S: Final = 1.0
+_SNAPSHOT_BYTES_MAX: Final = 1 << 40
+_SNAPSHOT_PART: Final = part_name(b"")
+_LAST_ADVICE: Final = (
+    "If most nodes cannot start, move their data directories aside, and run `raftpay recover` on an intact one, or "
+    f"`raftpay restore` if there is none. Else: {REBUILD_ADVICE}"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,72 +78,236 @@ class StartRepair:
     wait_s: float = PEERS_WAIT_S
 
     async def open_replica(self) -> StoredReplica:
-        """Open the replica as `StoredReplica.open` does, but first replace the damaged files that peers have."""
-        reasons = set[str]()
+        """Open the replica as `StoredReplica.open` does, but first repair what can be repaired."""
+        repairs = list[list[str]]()
         while True:
             try:
                 return StoredReplica.open(self.disk, self.options)
             except CorruptionError as error:
-                if str(error) in reasons:
-                    raise  # The last repair has not helped.
-                reasons.add(str(error))
-                await self.repair(error)
+                if (repaired := await self.repair(error)) in repairs:
+                    raise  # The disk does not keep what is written to it.
+                repairs.append(repaired)
 
-    async def repair(self, error: CorruptionError) -> None:
-        """Replace at least one file, after `StoredReplica.open` has raised `error`. Otherwise raise CorruptionError."""
+    async def repair(self, error: CorruptionError) -> list[str]:
+        """Repair something after `StoredReplica.open` has raised `error`, and name it. Or raise CorruptionError."""
         if isinstance(error, DivergedLedgerError):
             raise error
-        cluster_id = self.options.journal.cluster_id
-        store = SnapshotStore.open(self.disk, cluster_id)
-        damaged = _damaged_files(store, error)
-        if not damaged:
+        try:
+            hard_state = HardStateFile.open(self.disk, self.options.journal.cluster_id)
+        except CorruptionError as lost:
+            raise CorruptionError(f"{without_advice(lost)}. {_LAST_ADVICE}") from error
+        damage = _Damage(self.disk, self.options, hard_state, error)
+        if damage.try_finish():
+            return damage.repaired
+        # The log is only read, with the methods that the two kinds of journal share.
+        log = RaftLog(cast(Journal, damage.journal), damage.hard_state, damage.store.newest)
+        peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
+        if not damage.files and damage.has_log:
             raise error
-        with closing(Journal.open(self.disk, self.options.journal)) as journal:
-            log = RaftLog(journal, HardStateFile.open(self.disk, cluster_id), store.newest)
-            peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
-            if not peers.addresses:
-                raise error
+        if peers.addresses:
             log_line(logger, logging.WARNING, "asking the peers for damaged files", error=without_advice(error))
             try:
                 await peers.start()
-                await self._ask_peers(peers, store, damaged, error)
+                if await self._ask_peers(damage, peers):
+                    return damage.repaired
             finally:
                 await peers.stop()
+        raise CorruptionError(f"{without_advice(error)}. {_advice(damage, peers)}") from error
 
-    async def _ask_peers(
-        self, peers: FilePeer, store: SnapshotStore, damaged: list[StateFile], error: CorruptionError
-    ) -> None:
-        loop, unasked = asyncio.get_running_loop(), set(peers.addresses)
+    async def _ask_peers(self, damage: "_Damage", peers: FilePeer) -> bool:
+        loop = asyncio.get_running_loop()
+        fetcher = _Fetcher(damage, peers, self.options.journal.payload_bytes_max, self.is_stopping)
         end_s = loop.time() + self.wait_s
-        while peer := await peers.next_peer(lambda: not unasked or loop.time() > end_s or self.is_stopping()):
-            unasked.discard(peer)
-            if any([await self._replace(file, peer, peers, store) for file in damaged]):
-                return
-        advice = f"No peer has an intact copy. {REBUILD_ADVICE}"
-        if unasked:
-            absent = ", ".join(sorted(unasked))
-            advice = f"A peer may have an intact copy: start {absent}, and then this node again. Else: {REBUILD_ADVICE}"
-        raise CorruptionError(f"{without_advice(error)}. {advice}") from error
-
-    async def _replace(self, file: StateFile, peer: str, peers: FilePeer, store: SnapshotStore) -> bool:
-        part = part_name(file.digest)
-        if await peers.fetch(peer, file.name, file.size_bytes, partial(write_chunk, self.disk, part)):
-            with suppress(CorruptionError, DiskFullError):
-                run_steps(store.receive_file(part, file))
-                log_line(logger, logging.WARNING, "repaired at the start", file=file.name, peer=peer)
+        while not self.is_stopping():
+            is_last_round, fetched_count = peers.are_all_running or loop.time() > end_s, fetcher.fetched_count
+            await fetcher.ask_all()
+            if damage.try_finish():
                 return True
-        store.forget([part])
+            if fetcher.fetched_count > fetched_count:
+                end_s = loop.time() + self.wait_s
+            elif is_last_round:
+                break
+            else:
+                await peers.wait_for_news(_ASK_AGAIN_S)
         return False
 
 
+class _Damage:
+    """What a data directory lacks for a start, and what it has been given so far."""
+
+    def __init__(self, disk: Disk, options: ReplicaOptions, hard_state: HardStateFile, error: CorruptionError) -> None:
+        self.hard_state = hard_state
+        self.store = SnapshotStore.open(disk, options.journal.cluster_id)
+        self.snapshots = [info for info in (self.store.newest, self.store.previous) if info is not None]
+        # The damaged files that the snapshots name.
+        self.files = _damaged_files(self.store, error)
+        try:
+            Journal.open(disk, options.journal).close()
+            self.is_journal_outdated = False
+        except CorruptionError:
+            self.is_journal_outdated = True
+        self.journal = SalvagedJournal(disk, self.store.cluster)
+        self.repaired: list[str] = []
+        self._error = error
+
+    @property
+    def base(self) -> EntryId:
+        """Return the last entry of the newest snapshot that has its table files. Loading reads no details."""
+        lacking = {file.name for file in self.files if not file.name.endswith(".details")}
+        usable = (info for info in self.snapshots if lacking.isdisjoint(file.name for file in info.header.table_files))
+        return max((EntryId(info.index, info.term) for info in usable), default=EntryId(0, 0))
+
+    @property
+    def first_gap(self) -> Gap | None:
+        return next(self.journal.gaps(self.base, self.hard_state.term), None)
+
+    @property
+    def has_log(self) -> bool:
+        return self.journal.is_usable and self.first_gap is None
+
+    def note_repaired(self, name: str, **fields: str) -> None:
+        self.repaired.append(name)
+        log_line(logger, logging.WARNING, "repaired at the start", file=name, **fields)
+
+    def try_finish(self) -> bool:
+        """Store the repaired log if it is whole, and return whether another start is worth trying."""
+        if not self.has_log:
+            return False
+        base = self.base
+        if self.is_journal_outdated:
+            self.journal.write(base)
+            self.note_repaired("journal")
+        if self.repaired:
+            # A start tries only the newest two snapshots, so unusable ones must not hide the base.
+            self.store.forget(info.name for info in self.snapshots if info.index > base.log_index)
+        elif not self.files:
+            self._remove_unnamed_history()
+        return bool(self.repaired)
+
+    def _remove_unnamed_history(self) -> None:
+        """Remove the files of history that the error names, if they were sealed after the snapshots."""
+        disk = self.store.disk
+        named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
+        for name in (f"{ARCHIVE_FOLDER}/{name}" for name in disk.list(ARCHIVE_FOLDER)):
+            if is_segment_file(name) and name in str(self._error) and name not in named:
+                disk.remove(name)
+                self.note_repaired(name)
+
+
+class _Fetcher:
+    """Asks the connected peers for what `damage` lacks. `fetched_count` counts the files and entries that came."""
+
+    def __init__(
+        self, damage: _Damage, peers: FilePeer, payload_bytes_max: int, is_stopping: Callable[[], bool]
+    ) -> None:
+        self._damage, self._store, self._peers = damage, damage.store, peers
+        self._payload_bytes_max, self._is_stopping = payload_bytes_max, is_stopping
+        self.fetched_count = 0
+
+    async def ask_all(self) -> None:
+        """Ask for files, then for entries, and only then for a snapshot, which costs the most."""
+        damage = self._damage
+        for file in list(damage.files):
+            await self._fetch_file(file)
+        if not damage.journal.is_usable:
+            return
+        for peer in self._peers.reached:
+            await self._fetch_entries(peer)
+        if (gap := damage.first_gap) is None:
+            return
+        offers = [(last, peer) for peer in self._peers.reached for last in await self._peers.list_snapshots(peer)]
+        for last, peer in sorted(offers, reverse=True):
+            # A newer state would hide from the node that its disk is an old copy, which has forgotten its votes.
+            if last.log_index >= gap.index and not self._peers.is_old_copy and await self._fetch_snapshot(peer, last):
+                return
+
+    async def _fetch_file(self, file: StateFile) -> bool:
+        part = part_name(file.digest)
+        for peer in () if self._is_stopping() else self._peers.reached:
+            if await self._peers.fetch(peer, file.name, file.size_bytes, partial(write_chunk, self._store.disk, part)):
+                with suppress(CorruptionError, DiskFullError):
+                    run_steps(self._store.receive_file(part, file))
+                    self._damage.files = [other for other in self._damage.files if other.name != file.name]
+                    self._damage.note_repaired(file.name, peer=peer)
+                    self.fetched_count += 1
+                    return True
+        self._store.forget([part])
+        return False
+
+    async def _fetch_entries(self, peer: str) -> None:
+        """Fill the journal's gaps in order, up to the first entry that the peer does not have."""
+        damage, shown = self._damage, set[EntryId]()
+        for gap in damage.journal.gaps(damage.base, damage.hard_state.term):
+            for witness in gap.witnesses:
+                if witness not in shown and await self._read_entry(peer, witness) is None:
+                    return
+                shown.add(witness)
+            if self._is_stopping() or not await self._fill(peer, gap):
+                return
+            damage.is_journal_outdated = True
+            self.fetched_count += 1
+
+    async def _fill(self, peer: str, gap: Gap) -> bool:
+        for term in gap.terms:
+            if (payload := await self._read_entry(peer, EntryId(gap.index, term))) is not None:
+                return self._damage.journal.fill(gap.index, term, payload)
+        return False
+
+    async def _read_entry(self, peer: str, entry: EntryId) -> bytes | None:
+        return await self._peers.read(peer, entry_name(*entry), self._payload_bytes_max)
+
+    async def _fetch_snapshot(self, peer: str, last: EntryId) -> bool:
+        """Fetch a peer's snapshot, and from any peer the files that it names. Return whether all are in place."""
+        store, hard_state, written = self._store, self._damage.hard_state, SnapshotResult()
+        take = partial(write_chunk, store.disk, _SNAPSHOT_PART)
+        with suppress(CorruptionError, DiskFullError):
+            is_here = await self._peers.fetch(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, take)
+            if is_here and await self._fetch_named_files():
+                # No entry of a node is ever from a later term than the node's own.
+                if last.term > hard_state.term:
+                    hard_state.save(last.term, None)
+                run_steps(store.receive(_SNAPSHOT_PART, *last, written))
+        store.forget([_SNAPSHOT_PART])
+        if written.info is not None:
+            self._adopt(written.info, peer)
+        return written.info is not None
+
+    async def _fetch_named_files(self) -> bool:
+        fetched = set[StateFile]()
+        while True:
+            lacking = list[StateFile]()
+            run_steps(self._store.lacking(_SNAPSHOT_PART, lacking))
+            if not lacking:
+                return True
+            for file in first_to_fetch(lacking):
+                if file in fetched or not await self._fetch_file(file):
+                    return False
+                fetched.add(file)
+
+    def _adopt(self, info: SnapshotInfo, peer: str) -> None:
+        self._damage.snapshots = [info, *(other for other in self._damage.snapshots if other.name != info.name)]
+        self._damage.note_repaired(info.name, peer=peer)
+        self.fetched_count += 1
+
+
+def _advice(damage: _Damage, peers: FilePeer) -> str:
+    """Say what the operator can do, the least drastic first. Other files than the shared ones differ between nodes."""
+    steps = ["No peer has an intact copy"]
+    if absent := sorted(peers.addresses.keys() - peers.ever_reached):
+        steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]
+    if shared := [file.name for file in damage.files if not (is_table_file(file.name) and is_replaceable(file.name))]:
+        steps.append(f"If no node has {', '.join(shared)}: {COPY_ADVICE}, and start this node again")
+    return ". ".join([*steps, _LAST_ADVICE])
+
+
 def _damaged_files(store: SnapshotStore, error: CorruptionError) -> list[StateFile]:
-    """Return the snapshots' files that are missing or damaged. Of the history, read only what the error names."""
+    """Return the snapshots' files that are missing or damaged. Of the history, read only what a start has to read."""
     disk, damaged = store.disk, dict[str, StateFile]()
     may_lack_segments = is_partial(disk)
     named = dict.fromkeys(file for info in (store.newest, store.previous) if info for file in info.header.files)
     for file, is_here in expand_file_lists(disk, named):
         if is_here:
-            is_damaged = (is_table_file(file.name) or file.name in str(error)) and not _is_intact(disk, file)
+            is_damaged = _is_suspect(disk, file.name, error) and not is_intact(disk, file)
         else:
             is_damaged = not (may_lack_segments and is_segment_file(file.name))
         if is_damaged:
@@ -121,9 +315,7 @@ def _damaged_files(store: SnapshotStore, error: CorruptionError) -> list[StateFi
     return list(damaged.values())
 
 
-def _is_intact(disk: Disk, file: StateFile) -> bool:
-    try:
-        run_steps(check_file(file, disk.open))
-    except StorageError:
-        return False
-    return True
+def _is_suspect(disk: Disk, name: str, error: CorruptionError) -> bool:
+    if is_table_file(name) or name in str(error):
+        return True
+    return is_segment_file(name) and try_read_lookup_header(disk, lookup_of(name)) is None

@@ -85,7 +85,7 @@ class MachineHost(Protocol):
         """Run `job`, which gets rows that the next entry needs, in the background. Pause applying until it is done."""
 
     def pause_for_repair(self, name: str) -> None:
-        """Pause applying entries for a while, and repair the damaged table file that the next entry needs."""
+        """Pause applying entries for a while, and repair the damaged file that the next entry needs."""
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
         """Report a digest of one part of the ledger after entry `index`, to be compared with the other nodes'.
@@ -154,7 +154,7 @@ class LedgerStateMachine:
         try:
             step = next(self._next[2], _DONE)
         except DamagedFileError as error:
-            if self._host is None or not is_table_file(error.name):
+            if self._host is None or not (is_table_file(error.name) or is_segment_file(error.name)):
                 raise
             self._next = None
             self._host.pause_for_repair(error.name)

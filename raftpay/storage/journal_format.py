@@ -98,6 +98,11 @@ def decode_header(data: bytes, position: int, salt: int) -> RecordHeader | None:
     return RecordHeader(length, index, term, durable_index)
 
 
+def unchecked_length(record: bytes) -> int:
+    """Return the length field of a record whose header may be corrupt."""
+    return int.from_bytes(record[12:16], "little")
+
+
 def find_headers(data: bytes, start: int, salt: int) -> Iterator[tuple[int, RecordHeader]]:
     """Yield every valid record header from `start` on, with its position, even after corrupt data."""
     found = data.find(_MAGIC_BYTES, start)

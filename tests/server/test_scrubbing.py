@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import duckdb
 import pytest
 
-from raftpay.history.chain import file_metadata, lookup_name, number_in
+from raftpay.history.chain import file_metadata, file_name, lookup_name, number_in
 from raftpay.history.verification import check_archive
-from raftpay.ledger import Transfer
+from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica import scrubber
 from raftpay.server.node import Node
@@ -483,3 +483,24 @@ def test_the_journal_and_snapshots_are_read_again_while_a_long_history_is_scrubb
     run_scenario(scenario)
 
     assert [len(list(run)) for kind, run in groupby(read) if kind == "segment"] == expected
+
+
+def test_an_entry_that_needs_a_damaged_segment_and_its_lookup_file_waits_for_their_repair(
+    run_cluster: RunCluster,
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY + IDLE, start=False) as cluster:
+            client = await begin(cluster)
+            await until(lambda: all(node.replica.archive.segments > 3 for node in cluster.nodes.values()))
+            leader = await cluster.leader()
+            manifest = leader.replica.archive.sealed.manifest(0)
+            path = leader.node_config.data / lookup_name(manifest)
+            path.write_bytes(b"\xff" * path.stat().st_size)
+            flip(leader, file_name(manifest, "transfers"), 100)
+
+            (result,) = await results_of(client, Transfer("t40", "alice", "bob", 77))
+
+            assert result == CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT
+            assert leader.replica.scrubber.report.repaired == 2
+
+    run_scenario(scenario)

@@ -1,23 +1,26 @@
 """Connects a node to its peers only to exchange files, because a damaged file keeps it from starting.
 
 The node introduces itself truthfully, but ignores all messages of Raft, so it neither votes nor acknowledges anything.
-To its peers it looks like a node that is paused. It serves its own files too, so two such nodes can repair each other.
+To its peers it looks like a node that is paused. It serves its files and entries, so such nodes can repair each other.
 """
 
 import asyncio
+import re
 from collections.abc import Callable
 
-from raftpay.raft.io.file_transfer import FILE_MESSAGES, FileTransfers
+from raftpay.raft.io.file_transfer import FILE_MESSAGES, SNAPSHOT_LIST_NAME, TIMEOUT_S, FileTransfers
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork
 from raftpay.raft.log import RaftLog
-from raftpay.raft.messages import Message
+from raftpay.raft.messages import Hello, Message
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.state_machine import SnapshotOptions
-from raftpay.storage.background import pause
 from raftpay.storage.disk import Disk
+from raftpay.storage.journal_salvage import EntryId
 
 _TICK_S = 0.02
+_LIST_BYTES_MAX = 1 << 20
+_SNAPSHOT = re.compile(rb"([0-9]{1,20})-([0-9]{1,20})\.snap")
 
 
 class FilePeer:
@@ -32,14 +35,20 @@ class FilePeer:
         links: Callable[[RaftOptions, PeerEvents], PeerNetwork],
     ) -> None:
         now = asyncio.get_running_loop().time
-        membership = Membership(options, log, now)
+        self._membership = membership = Membership(options, log, now)
         self.addresses = membership.addresses(0)
-        # The peers to which a connection is open, and those of them that `next_peer` has not returned since it opened.
+        # The peers to which a connection is open, or ever was.
         self._reached: set[str] = set()
-        self._new: list[str] = []
+        self.ever_reached: set[str] = set()
+        # The peers that have sent a message of Raft, and so are not under repair themselves.
+        self._running: set[str] = set()
+        # The peers that have let a request time out. They are not asked until they are heard again.
+        self._silent: set[str] = set()
+        self._hellos: dict[str, Hello] = {}
+        self._woken = asyncio.Event()
         events = PeerEvents(
             hello=membership.hello,
-            hello_received=lambda hello: self._files.reconnected(hello.sender),
+            hello_received=self._hello_received,
             received=self._received,
             receiving=_ignore,
             connected=self._connected,
@@ -53,7 +62,7 @@ class FilePeer:
             transfers,
             now,
             self._links.send,
-            lambda: sorted(self._reached),
+            lambda: self.reached,
             self._reached.__contains__,
         )
 
@@ -65,32 +74,74 @@ class FilePeer:
     async def stop(self) -> None:
         await self._links.stop()
 
-    async def next_peer(self, gives_up: Callable[[], bool]) -> str | None:
-        """Wait for a peer that has newly connected. Return None once `gives_up()` is true."""
-        await self._serve_until(lambda: bool(self._new) or gives_up())
-        return self._new.pop(0) if self._new else None
+    @property
+    def reached(self) -> list[str]:
+        return sorted(self._reached - self._silent)
+
+    @property
+    def are_all_running(self) -> bool:
+        return self.addresses.keys() <= self._reached & self._running
+
+    @property
+    def is_old_copy(self) -> bool:
+        """Return whether a peer has seen more on this node's disk than it holds."""
+        return any(self._membership.watermarks.shows_rollback(hello.known) for hello in self._hellos.values())
+
+    async def wait_for_news(self, timeout_s: float) -> None:
+        """Serve the peers until one connects or turns out to run, but no longer than this."""
+        before, loop = (self.reached, len(self._running)), asyncio.get_running_loop()
+        end_s = loop.time() + timeout_s
+        await self._serve_until(lambda: (self.reached, len(self._running)) != before or loop.time() > end_s)
 
     async def fetch(self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None]) -> bool:
         """Fetch a file as `FileTransfers.fetch` does, and return whether the peer has delivered all of it."""
         senders: list[str | None] = []
-        self._files.fetch(name, size_max, take, senders.append, peers=[peer])
+        self._files.fetch(name, size_max, take, senders.append, peers={peer} & {*self.reached})
         await self._serve_until(lambda: bool(senders))
+        if peer in self._reached and self._files.now() - self._files.heard_s.get(peer, 0.0) > TIMEOUT_S:
+            self._silent.add(peer)
         return senders[0] is not None
+
+    async def read(self, peer: str, name: str, size_max: int) -> bytes | None:
+        """Fetch a file or an entry into memory. Return None if the peer has not delivered it."""
+        data = bytearray()
+
+        def take(chunk: bytes, offset: int) -> None:
+            data[offset:] = chunk
+
+        return bytes(data) if await self.fetch(peer, name, size_max, take) else None
+
+    async def list_snapshots(self, peer: str) -> list[EntryId]:
+        """Return the last entry of each snapshot that the peer has, intact or not."""
+        names = await self.read(peer, SNAPSHOT_LIST_NAME, _LIST_BYTES_MAX) or b""
+        return [EntryId(int(index), int(term)) for index, term in _SNAPSHOT.findall(names)]
 
     async def _serve_until(self, is_over: Callable[[], bool]) -> None:
         while not is_over():
-            await pause(_TICK_S)
+            timer = asyncio.get_running_loop().call_later(_TICK_S, self._woken.set)
+            await self._woken.wait()
+            self._woken.clear()
+            timer.cancel()
             self._files.tick()
+
+    def _hello_received(self, hello: Hello) -> None:
+        self._hellos[hello.sender] = hello
+        self._running.discard(hello.sender)
+        self._silent.discard(hello.sender)
+        self._files.reconnected(hello.sender)
 
     def _connected(self, peer: str) -> None:
         self._reached.add(peer)
-        if peer not in self._new:
-            self._new.append(peer)
+        self.ever_reached.add(peer)
         self._files.reconnected(peer)
 
     def _received(self, peer: str, message: Message) -> None:
+        self._silent.discard(peer)
         if isinstance(message, FILE_MESSAGES):
             self._files.received(peer, message)
+            self._woken.set()
+        else:
+            self._running.add(peer)
 
 
 def _ignore(_peer: str) -> None:

@@ -18,6 +18,7 @@ from raftpay.raft.rules.timing import Clock
 from raftpay.raft.state_machine import Send, SnapshotOptions
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
+from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
 
 # `RaftNode` passes these messages to `FileTransfers` instead of the engine.
 FILE_MESSAGES: Final = (FileFetch, FileChunk, FileDamaged)
@@ -30,6 +31,8 @@ TIMEOUT_S: Final = 5.0
 WAITING_MAX: Final = 4096
 # After a pause, a sender may exceed its rate limit by this many seconds' worth of bytes, as chunks go out in bursts.
 CATCH_UP_S: Final = 0.05
+# No snapshot has this name. A node answers it with the names of its snapshots, and 0.5.0 as it does any unknown file.
+SNAPSHOT_LIST_NAME: Final = f"{SNAPSHOTS_FOLDER}/0-0.snap"
 _ENTRY: Final = re.compile(r"entry/([0-9]+)-([0-9]+)")
 
 
@@ -269,6 +272,9 @@ class FileTransfers:
         return payload[message.offset : message.offset + message.size_bytes], len(payload)
 
     def _read(self, message: FileFetch) -> tuple[bytes, int]:
+        if self.disk is not None and message.name == SNAPSHOT_LIST_NAME:
+            names = " ".join(name for name in self.disk.list(SNAPSHOTS_FOLDER) if name.endswith(".snap")).encode()
+            return names[message.offset : message.offset + message.size_bytes], len(names)
         if self.disk is None or not self.disk.exists(message.name):
             return b"", 0
         file = self.disk.open(message.name)

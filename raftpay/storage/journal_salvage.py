@@ -1,0 +1,285 @@
+"""Reads what is left of a damaged journal, says which entries it lacks, and writes it anew once peers have given them.
+
+The new journal must have every entry that this node may have acknowledged, or its vote could elect a leader without
+one. So the end of the log is judged as in journal_recovery.py: only an unsynced, interrupted write is dropped.
+
+An index and a term identify an entry on every node (Raft paper 5.3). If the term of a damaged entry is lost too, and
+those of its neighbours differ, it is taken only from a peer that has the next known entry, and so has the same log.
+
+A journal whose records are out of order, as after a misdirected write, or whose superblock is lost, is not salvaged.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raftpay.errors import CorruptionError, UnreadableError
+from raftpay.storage.atomic_files import read_whole, run_steps, temporary_name, write_temporary
+from raftpay.storage.disk import SECTOR_BYTES, Disk
+from raftpay.storage.journal import Entry
+from raftpay.storage.journal_format import (
+    RECORD_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
+    SegmentHeader,
+    decode_header,
+    decode_payload,
+    encode_record,
+    find_headers,
+    has_lost_sector,
+    unchecked_length,
+)
+from raftpay.storage.segment import RESET_NAME, segment_name, segment_number
+from raftpay.storage.superblock import Superblock
+
+# An unreadable sector reads as this. Zeros would pass for a write that never happened.
+_UNREADABLE: Final = b"\xff" * SECTOR_BYTES
+
+
+class EntryId(NamedTuple):
+    log_index: int
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """An entry that is lacking. A peer's entry will do if it has one of `terms`, and the peer has all `witnesses`."""
+
+    index: int
+    terms: range
+    witnesses: tuple[EntryId, ...] = ()
+
+
+class _Span(NamedTuple):
+    """Where a record is: the number of its segment, and its offsets there."""
+
+    number: int
+    start: int
+    stop: int
+
+
+@dataclass(slots=True)
+class _Record:
+    term: int
+    # None if the payload is damaged.
+    payload: bytes | None
+    # None for a fetched entry whose place in the old journal is unknown.
+    span: _Span | None
+
+
+class SalvagedJournal:
+    """The records of a journal that have an intact header, in memory. Create it after `Journal.open` was tried.
+
+    It has the methods of `Journal` that are needed to find the members, and to serve entries to peers.
+    """
+
+    first_index = 1
+
+    def __init__(self, disk: Disk, cluster: int) -> None:
+        self._disk, self._cluster = disk, cluster
+        self._records: dict[int, _Record] = {}
+        self._segments: dict[int, bytes] = {}
+        self._salt = self._synced_index = 0
+        try:
+            self._read()
+            self.is_usable = True
+        except CorruptionError:
+            self._records.clear()
+            self.is_usable = False
+        self._found = sorted(self._records)
+        found_max = self._found[-1] if self._found else self._synced_index
+        self.last_index = max(self._synced_index, found_max)
+        # No entry beyond this one can have been in the journal, whatever its damaged end was.
+        self._index_max = max(self._synced_index, found_max + sum(map(_records_max, self._unexplained())))
+
+    def _open_superblock(self) -> Superblock:
+        if (superblock := Superblock.open(self._disk, self._cluster)) is None:
+            raise CorruptionError("the superblock is lost")
+        return superblock
+
+    def _read(self) -> None:
+        with closing(self._open_superblock()) as superblock:
+            now = superblock.now
+        self._salt, self._synced_index = now.salt, now.synced_index
+        if now.truncate_segment or self._disk.exists(RESET_NAME):
+            raise CorruptionError("a truncation could not be completed")
+        numbers = filter(None, map(segment_number, self._disk.list("journal")))
+        last = EntryId(0, 0)
+        for number in sorted(number for number in numbers if number >= now.first_segment):
+            data = self._segments[number] = _read_readable(self._disk, segment_name(number))
+            for start, header in find_headers(data, 0, self._salt):
+                span = _Span(number, start, start + _record_bytes(header.length))
+                is_later = header.index > last.log_index and header.term >= last.term
+                if not is_later or not _are_adjacent(self._span_of(header.index - 1), span):
+                    raise CorruptionError(f"entry {header.index} is misplaced")
+                payload = decode_payload(data, start, self._salt, index=header.index, term=header.term)
+                self._records[header.index] = _Record(header.term, payload, span)
+                self._synced_index = max(self._synced_index, header.durable_index)
+                last = EntryId(header.index, header.term)
+
+    def _span_of(self, index: int) -> _Span | None:
+        return self._records[index].span if index in self._records else None
+
+    def _unexplained(self) -> Iterator[bytes]:
+        """Yield the bytes that are in use after the last record that was found, for each segment."""
+        last = (self._span_of(self._found[-1]) if self._found else None) or _Span(0, 0, 0)
+        for number, data in self._segments.items():
+            if number >= last.number:
+                yield data[last.stop if number == last.number else SEGMENT_HEADER_BYTES :].rstrip(b"\0")
+
+    # ---- reading
+
+    def term_at(self, index: int) -> int | None:
+        return self._records[index].term if index in self._records else None
+
+    def _payload_at(self, index: int) -> bytes | None:
+        return self._records[index].payload if index in self._records else None
+
+    def entry(self, index: int) -> Entry:
+        if (payload := self._payload_at(index)) is None:
+            raise CorruptionError(f"entry {index} is damaged")
+        return Entry(index, self._records[index].term, payload)
+
+    def indexes_starting_with(self, byte: int) -> list[int]:
+        return [index for index in self._found if (self._payload_at(index) or b"")[:1] == bytes((byte,))]
+
+    # ---- filling the gaps
+
+    def gaps(self, snapshot: EntryId, current_term: int) -> Iterator[Gap]:
+        """Yield the lacking entries after a snapshot, in order. Each is yielded again until `fill` has taken it."""
+        if self._conflicts_with(snapshot):
+            return
+        before = snapshot
+        while True:
+            index = before.log_index + 1
+            if self._payload_at(index) is not None:
+                before = EntryId(index, self._records[index].term)
+            elif self._ends_before(index):
+                return
+            else:
+                yield self._gap_after(before, current_term)
+
+    def _conflicts_with(self, snapshot: EntryId) -> bool:
+        """Return whether the log differs from the snapshot's, so that none of its later entries can be committed."""
+        if (term := self.term_at(snapshot.log_index)) is not None:
+            return term != snapshot.term
+        later = self._next_found(snapshot.log_index)
+        return later is not None and later.term < snapshot.term
+
+    def _next_found(self, index: int) -> EntryId | None:
+        place = bisect_right(self._found, index)
+        return next((EntryId(later, self._records[later].term) for later in self._found[place : place + 1]), None)
+
+    def _gap_after(self, before: EntryId, current_term: int) -> Gap:
+        index = before.log_index + 1
+        if (term := self.term_at(index)) is not None:
+            return Gap(index, range(term, term + 1))
+        if (later := self._next_found(index)) is not None:
+            witnesses: tuple[EntryId, ...] = (later,)
+        else:
+            # The end of the log is lost. The log of the current term's leader may replace it, as in replication.
+            later = EntryId(max(index, self._synced_index), current_term)
+            witnesses = (before, later)
+        return Gap(index, range(before.term, later.term + 1), () if before.term == later.term else witnesses)
+
+    def _ends_before(self, index: int) -> bool:
+        """Return whether an entry that is not intact was never written, or only by an interrupted, unsynced write."""
+        if index <= self._synced_index:
+            return False
+        if (own := self._span_of(index)) is not None:
+            return has_lost_sector(self._segments[own.number], own.start, own.stop)
+        if (before := self._span_of(index - 1)) is None:
+            return index > self._index_max
+        places = (before.number, before.stop), (before.number + 1, SEGMENT_HEADER_BYTES)
+        return not any(self._has_damaged_header(*place) for place in places)
+
+    def _has_damaged_header(self, number: int, start: int) -> bool:
+        data, stop = self._segments.get(number, b""), start + RECORD_HEADER_BYTES
+        is_written = stop <= len(data) and not has_lost_sector(data, start, stop)
+        return is_written and decode_header(data, start, self._salt) is None
+
+    def fill(self, index: int, term: int, payload: bytes) -> bool:
+        """Take a peer's entry for a gap. Return False if it does not fit between its neighbours."""
+        size = _record_bytes(len(payload))
+        span = self._span_of(index) or self._span_after(index - 1, size)
+        if span is not None and (span.stop - span.start != size or not _are_adjacent(span, self._span_of(index + 1))):
+            return False
+        self._records[index] = _Record(term, payload, span)
+        self.last_index = max(self.last_index, index)
+        return True
+
+    def _span_after(self, index: int, size: int) -> _Span | None:
+        if (before := self._span_of(index)) is None:
+            return None
+        if before.number in self._segments and before.stop + size > len(self._segments[before.number]):
+            return _Span(before.number + 1, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES + size)
+        return _Span(before.number, before.stop, before.stop + size)
+
+    # ---- writing
+
+    def write(self, snapshot: EntryId) -> None:
+        """Replace the journal with one segment, once it has no gap after this durable snapshot.
+
+        This takes the steps of `Journal.reset`, and leaves the last ones to the next `Journal.open`.
+        """
+        assert self.is_usable
+        before, last = self._kept(snapshot)
+        with closing(self._open_superblock()) as superblock:
+            number = max([superblock.now.first_segment, *self._segments]) + 2
+            header = SegmentHeader(self._cluster, number, before.log_index + 1, before.term)
+            name = RESET_NAME.removesuffix(temporary_name(""))
+            run_steps(write_temporary(self._disk, name, self._encode(header, last)))
+            self._disk.fsync_folder("journal")
+            superblock.store_durably(first_segment=number, synced_index=last)
+
+    def _kept(self, snapshot: EntryId) -> tuple[EntryId, int]:
+        """Return the entry before the first one to keep, and the last index. Peers may need the old entries too."""
+        before, last = snapshot, snapshot.log_index
+        if self._conflicts_with(snapshot):
+            return before, last
+        while self._payload_at(last + 1) is not None:
+            last += 1
+        while self._payload_at(before.log_index) is not None:
+            index = before.log_index - 1
+            if (term := self.term_at(index) if index else 0) is None:
+                break
+            before = EntryId(index, term)
+        return before, last
+
+    def _encode(self, header: SegmentHeader, last: int) -> Iterator[bytes]:
+        yield header.encode()
+        for entry in map(self.entry, range(header.first_index, last + 1)):
+            yield encode_record(self._salt, entry.index, entry.term, entry.index - 1, entry.payload)
+
+
+def _record_bytes(payload_bytes: int) -> int:
+    return RECORD_HEADER_BYTES + payload_bytes + -payload_bytes % 8
+
+
+def _records_max(data: bytes) -> int:
+    """Return how many records these damaged bytes can have been. It is one if its length field accounts for all."""
+    if _record_bytes(unchecked_length(data)) == len(data) + -len(data) % 8:
+        return 1
+    return -(-len(data) // RECORD_HEADER_BYTES)
+
+
+def _are_adjacent(first: _Span | None, second: _Span | None) -> bool:
+    """Return whether two consecutive entries can be at these places. None is an unknown place."""
+    if first is None or second is None or second.start == SEGMENT_HEADER_BYTES:
+        return True
+    return (first.number, first.stop) == (second.number, second.start)
+
+
+def _read_readable(disk: Disk, name: str) -> bytes:
+    try:
+        return read_whole(disk, name)
+    except UnreadableError:
+        sectors = []
+    with closing(disk.open(name)) as file:
+        for offset in range(0, file.size(), SECTOR_BYTES):
+            try:
+                sectors.append(file.pread(SECTOR_BYTES, offset))
+            except UnreadableError:
+                sectors.append(_UNREADABLE)
+    return b"".join(sectors)

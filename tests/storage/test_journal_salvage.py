@@ -1,0 +1,165 @@
+"""Writing a damaged journal anew from what is left of it and from a peer's entries."""
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+
+import pytest
+
+from raftpay.errors import CorruptionError
+from raftpay.storage.journal import Entry, Journal
+from raftpay.storage.journal_format import cluster_hash, encode_record
+from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
+from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
+from tests.storage.journal_model import TINY
+from tests.storage.test_journal_recovery import FIRST, RECORD, forget_hint, overwrite, segments_of
+
+SEGMENT = "journal/00000001.seg"
+NO_SNAPSHOT = EntryId(0, 0)
+TERMS = (1, 1, 1, 2, 2, 4, 4, 4)
+
+
+def log_of(terms: Sequence[int]) -> list[Entry]:
+    return [Entry(index, term, bytes([index, term]) * 50) for index, term in enumerate(terms, 1)]
+
+
+def disk_with(log: list[Entry], seed: int = 0) -> SimDisk:
+    """A journal of which only the superblock knows that more than the first entry was synced."""
+    disk = SimDisk(seed)
+    with closing(Journal.open(disk, TINY)) as journal:
+        for entry in log:
+            journal.append(entry.index, entry.term, entry.payload)
+            if entry in (log[0], log[-1]):
+                journal.sync()
+    return disk
+
+
+def place(index: int) -> int:
+    return FIRST + (index - 1) * RECORD
+
+
+def salvaged(disk: SimDisk) -> SalvagedJournal:
+    with pytest.raises(CorruptionError):
+        Journal.open(disk, TINY)
+    return SalvagedJournal(disk, cluster_hash(TINY.cluster_id))
+
+
+def repair(disk: SimDisk, peer: list[Entry], snapshot: EntryId = NO_SNAPSHOT, term: int = 4) -> Gap | None:
+    """Repair the journal from the peer's log, or return the gap that this cannot fill."""
+    journal, copies = salvaged(disk), {EntryId(entry.index, entry.term): entry for entry in peer}
+    for gap in journal.gaps(snapshot, term):
+        copy = next((entry for entry in peer if entry.index == gap.index and entry.term in gap.terms), None)
+        if (
+            copy is None
+            or not copies.keys() >= {*gap.witnesses}
+            or not journal.fill(gap.index, copy.term, copy.payload)
+        ):
+            return gap
+    journal.write(snapshot)
+    return None
+
+
+def entries(disk: SimDisk) -> list[Entry]:
+    with closing(Journal.open(disk, TINY)) as journal:
+        return [journal.entry(index) for index in range(journal.first_index, journal.last_index + 1)]
+
+
+@pytest.mark.parametrize("is_hint_lost", [False, True])
+def test_any_flipped_byte_of_any_entry_is_repaired(is_hint_lost: bool) -> None:
+    log = log_of(TERMS)
+    for offset in (place(index) + within for index in range(1, 9) for within in (0, 4, 8, 12, 16, 24, 32, 90)):
+        disk = disk_with(log)
+        if is_hint_lost:
+            forget_hint(disk)
+        disk.flip_bit(SEGMENT, offset, 5)
+
+        assert (repair(disk, log), entries(disk)) == (None, log), offset
+
+
+def test_any_lost_segment_is_repaired() -> None:
+    log = log_of([1] * 40 + [2] * 40 + [4] * 40)
+    names = [name for name in segments_of(disk_with(log)) if disk_with(log).used_bytes(name)]
+    assert len(names) > 2
+    for name in names:
+        disk = disk_with(log)
+        disk.lose(name)
+
+        assert (repair(disk, log), entries(disk)) == (None, log), name
+
+
+def test_an_entry_of_unknown_term_is_not_taken_from_another_log() -> None:
+    disk = disk_with(log_of(TERMS))
+    disk.flip_bit(SEGMENT, place(6) + 24)
+
+    assert repair(disk, log_of((1, 1, 1, 2, 2, 3, 3, 3))) == Gap(6, range(2, 5), (EntryId(7, 4),))
+
+
+def test_a_last_entry_of_unknown_term_is_taken_only_from_the_log_of_the_current_term() -> None:
+    disk = disk_with(log_of(TERMS[:6]))
+    disk.flip_bit(SEGMENT, place(6) + 24)
+
+    assert repair(disk, log_of((1, 1, 1, 2, 2, 3))) is not None
+    assert repair(disk, log_of((1, 1, 1, 3, 3, 4))) is not None
+    assert repair(disk, log_of(TERMS)) is None
+
+
+def test_an_unreadable_end_is_not_taken_for_the_end_of_the_log() -> None:
+    log = log_of(TERMS)
+    disk = disk_with(log)
+    disk.fail_sectors(SEGMENT, place(8) + RECORD, 1)
+
+    assert repair(disk, log) == Gap(9, range(4, 5))
+
+
+def test_a_torn_tail_behind_the_damage_is_dropped() -> None:
+    log = log_of(TERMS)
+    disk = disk_with(log)
+    forget_hint(disk)
+    overwrite(disk, SEGMENT, place(8) + 64, bytes(RECORD - 64))
+    disk.flip_bit(SEGMENT, place(2) + 90)
+
+    assert (repair(disk, log[:3]), entries(disk)) == (None, log[:7])
+
+
+@pytest.mark.parametrize(
+    ("damaged", "snapshot", "first"),
+    [(2, EntryId(5, 2), 4), (5, EntryId(5, 2), 6), (8, EntryId(8, 4), 9), (7, EntryId(5, 3), 9)],
+    ids=["before it", "its last entry", "the last entry", "another log"],
+)
+def test_damage_that_a_snapshot_makes_obsolete_needs_no_peer(damaged: int, snapshot: EntryId, first: int) -> None:
+    log = log_of(TERMS)
+    disk = disk_with(log)
+    disk.flip_bit(SEGMENT, place(damaged) + 16)
+
+    assert (repair(disk, [], snapshot), entries(disk)) == (None, log[first - 1 :])
+
+
+def test_a_journal_with_a_misplaced_entry_is_not_salvaged() -> None:
+    disk = disk_with(log_of(TERMS))
+    with closing(Journal.open(disk, TINY)) as journal:
+        overwrite(disk, SEGMENT, place(3), encode_record(journal._superblock.now.salt, 7, 2, 0, bytes(100)))
+
+    assert not salvaged(disk).is_usable
+
+
+def test_a_power_loss_at_any_step_leaves_the_old_journal_or_the_new_one() -> None:
+    log, outcomes = log_of(TERMS), set()
+    for steps in range(40):
+        for seed in range(3):
+            disk = disk_with(log, seed)
+            disk.flip_bit(SEGMENT, place(3) + 90)
+            journal = salvaged(disk)
+            assert journal.fill(3, 1, log[2].payload)
+            disk.interrupt(steps, PowerLossError())
+            with suppress(PowerLossError):
+                journal.write(NO_SNAPSHOT)
+                entries(disk)
+            disk.crash()
+
+            try:
+                entries(disk)
+                outcomes.add("new")
+            except CorruptionError:
+                assert repair(disk, log[2:3]) is None
+                outcomes.add("old")
+            assert entries(disk) == log
+    assert outcomes == {"old", "new"}
