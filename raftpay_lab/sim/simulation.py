@@ -27,8 +27,8 @@ from raftpay_lab.sim.faults import clocks
 from raftpay_lab.sim.faults.fault_plan import Fault, draw_fault_plan, draw_refills
 from raftpay_lab.sim.faults.injector import KINDS
 from raftpay_lab.sim.faults.lasting_faults import LastingFaults
-from raftpay_lab.sim.scenarios import full_disks, spares
-from raftpay_lab.sim.scenarios.backup_scenario import BackupScenario, SimBackup, draw_scenario
+from raftpay_lab.sim.scenarios import damage_everywhere, full_disks, spares
+from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, SimBackup, draw_scenario
 from raftpay_lab.sim.scenarios.failover import SimStandby
 from raftpay_lab.sim.scenarios.request_generators import AdminGenerator
 from raftpay_lab.sim.scenarios.workload import Workload
@@ -77,6 +77,10 @@ class SimPlan:
     # Whether the run has the phase with lasting faults. They are drawn from the seed, unless a test gives `lasting`.
     has_lasting_faults: bool = False
     lasting: LastingFaults | None = None
+
+    @property
+    def damages_everywhere(self) -> bool:
+        return damage_everywhere.KIND in self.kinds
 
     def command(self) -> str:
         """Return the `raftpay sim` command line that reproduces this run."""
@@ -140,9 +144,14 @@ class Simulation:
             group_accounts=group_accounts(run.seed),
         )
         scenario = run.scenario or draw_scenario(run.seed, is_synchronous=run.is_synchronous)
+        if run.damages_everywhere:
+            # The damage takes the place of a takeover and of lasting faults.
+            scenario = BackupScenario(lease_s=LEASE_S, is_synchronous=True) if run.is_synchronous else None
+            settings = damage_everywhere.settings_for(settings, run.seed)
         if scenario is not None and scenario.is_lazy:
             settings = settings.with_short_segments()
-        self.lasting = run.lasting or (LastingFaults.draw(run.seed, scenario) if run.has_lasting_faults else None)
+        is_lasting = run.has_lasting_faults and not run.damages_everywhere
+        self.lasting = run.lasting or (LastingFaults.draw(run.seed, scenario) if is_lasting else None)
         self.progress: ProgressChecker | None = None
         if self.lasting is not None and self.lasting.target_latency_s:
             # A log of a few KiB would be compacted away within one round trip to such a target.
@@ -198,7 +207,8 @@ class Simulation:
             clocks.begin(self._rng, run.seed, self.members)
             for member in self.members:
                 member.clock_drift = 0.03
-        self.planned = draw_fault_plan(self._fault_rng, run.kinds, first_s=first_s, last_s=FAULTS_MAX_S)
+        kinds = [kind for kind in run.kinds if kind in KINDS]
+        self.planned = draw_fault_plan(self._fault_rng, kinds, first_s=first_s, last_s=FAULTS_MAX_S)
         self.standby.draw_faults(run.kinds, number=len(self.planned), last_s=FAULTS_MAX_S)
         self.planned += spares.outages(run.seed, self.cluster.world.layout, run.kinds, first_s=first_s)
         if "wipe" in run.kinds and self.cluster.world.settings.replica.sizes.segment_entries == SEALED.segment_entries:
@@ -219,6 +229,8 @@ class Simulation:
         if self.lasting is not None:
             self._endure(self.lasting)
         self._recover()
+        if self.plan.damages_everywhere:
+            self._damage_everywhere()
         self._fill_all_disks()
         self._go_on()
         self._finish_reading()
@@ -350,6 +362,15 @@ class Simulation:
             what = self.cluster.states() if self.trials.is_done else "a test copy does not take payments"
             raise self.trace.violated("liveness", f"after the check of the backup: {what}")
 
+    def _damage_everywhere(self) -> None:
+        damage_everywhere.DamageEverywhere(
+            self.plan.seed,
+            self.cluster,
+            wait=lambda seconds, is_over: self._pass_time(self.schedule.now_s + seconds, is_over),
+            begin_payment=self.workload.one_more,
+            is_paid=lambda: self.workload.is_done,
+        ).check()
+
     def _fill_all_disks(self) -> None:
         is_well = not self.standby.is_used and all(member.is_sound for member in self.cluster.present())
         if not (is_well and "full" in self.plan.kinds and full_disks.is_drawn(self.plan.seed)):
@@ -464,12 +485,18 @@ def shrink(failed: SimOutcome, *, runs_max: int = 120) -> SimOutcome:
 
 
 def check_kinds(names: Sequence[str]) -> tuple[str, ...]:
-    """Return the named fault kinds in the order of KINDS. Accepts "all" and "none". Raises ValueError for others."""
+    """Return the named fault kinds in the order of KINDS. Accepts "all" and "none". Raises ValueError for others.
+
+    "all" does not include the damage of all disks at once.
+    """
     if list(names) == ["none"]:
         return ()
     if list(names) in (["all"], []):
         return tuple(KINDS)
-    unknown = [name for name in names if name not in KINDS]
+    known = (*KINDS, damage_everywhere.KIND)
+    unknown = [name for name in names if name not in known]
     if unknown:
-        raise ValueError(f"there is no fault called {unknown[0]!r}; there are {', '.join(KINDS)}")
-    return tuple(kind for kind in KINDS if kind in names)
+        raise ValueError(f"there is no fault called {unknown[0]!r}; there are {', '.join(known)}")
+    if damage_everywhere.KIND in names and (others := set(names).intersection(damage_everywhere.EXCLUDED_KINDS)):
+        raise ValueError(f"{damage_everywhere.KIND} cannot be combined with {min(others)}; leave out one of them")
+    return tuple(kind for kind in known if kind in names)

@@ -31,6 +31,9 @@ class RunCounts(msgspec.Struct):
     refusals: int = 0
     # The number of times that a starting node fetched damaged files from a peer.
     start_repairs: int = 0
+    # The number of times that all nodes met damage at once, and that a file which all had lost was copied back.
+    damaged_everywhere: int = 0
+    files_from_backup: int = 0
     snapshots_made: int = 0
     # The number of table files that snapshots have written, and that nodes have fetched from peers.
     tables_written: int = 0

@@ -51,7 +51,13 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option("--jobs", type=click.IntRange(min=1), metavar="COUNT", help="With --for: processes. [default: all cores]")
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster. [default: 3]")
 @click.option("--requests", type=click.IntRange(min=1), default=300, help="Requests in each run. [default: 300]")
-@click.option("--faults", default="all", callback=_kinds, metavar="KINDS", help=f"all, none or: {', '.join(KINDS)}.")
+@click.option(
+    "--faults",
+    default="all",
+    callback=_kinds,
+    metavar="KINDS",
+    help=f"all, none or: {', '.join(KINDS)}. Not in all: damage, which strikes every disk at once.",
+)
 @click.option("--only", callback=_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none.")
 @click.option("--no-spares", is_flag=True, help="Never add a spare to the cluster, as a quarter of the seeds do.")
 @click.option("--synchronous", is_flag=True, help="Give every run a synchronous backup.")
@@ -197,6 +203,10 @@ def _counted(counts: RunCounts) -> list[tuple[str, str]]:
         (
             "refusals",
             f"{counts.refusals:,} starts refused because of a damaged disk, {counts.start_repairs:,} repaired",
+        ),
+        (
+            "damage",
+            f"{counts.damaged_everywhere:,} times on all disks at once, {counts.files_from_backup:,} files copied back",
         ),
         ("snapshots", f"{counts.snapshots_made:,} taken, {counts.snapshots_installed:,} installed from a leader"),
         ("table files", f"{counts.tables_written:,} written, {counts.tables_fetched:,} fetched from a peer"),

@@ -25,6 +25,7 @@ from raftpay.storage.journal_scrub import ExpectedSegment
 from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.segment import segment_number
 from raftpay.storage.snapshots import FOLDER
+from raftpay.storage.table_files import is_table_file
 from raftpay_lab.sim.checks.invariants import RaftInvariants
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.disk import SimDisk
@@ -104,6 +105,8 @@ class WatchedScrubbing(Scrubber):
         # Skip the check if the file has been deleted since, or if a new fault may have damaged it again.
         if not disk.exists(name) or disk.strikes > strikes:
             return
+        if is_table_file(name) and name not in self.table_files:
+            return  # A new snapshot has made it obsolete, and it is about to be removed.
         number = segment_number(name.rpartition("/")[2])
         if number is not None:
             self._check_segment(name, number)

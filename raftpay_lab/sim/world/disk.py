@@ -171,9 +171,12 @@ class SimFile:
         self._check_alive()
         disk, inode = self._disk, self._inode
         data = inode.read(size, offset)
+        if inode.wrong and any(offset <= place < offset + len(data) for place in inode.wrong):
+            disk.has_read_damage = True
         if inode.bad_sectors:
             bad = inode.bad_sectors.intersection(_sectors(offset, offset + len(data)))
             if bad:
+                disk.has_read_damage = True
                 raise unreadable_error(self.name, max(offset, min(bad) * SECTOR_BYTES), "Input/output error")
         if disk.delays.byte_s:
             disk.spend(len(data) * disk.delays.byte_s)
@@ -256,6 +259,8 @@ class SimDisk:
         self.operations = self.strikes = 0
         # Whether a node has kept derived files in memory because this disk was full. A crash loses those.
         self.has_spilled = False
+        # Whether a read has met corrupt or unreadable bytes since this was last reset.
+        self.has_read_damage = False
         self.crashes = 0
         self._on_delay, self._on_interruption = on_delay, on_interruption
         self._interruption: tuple[int, Exception] | None = None
@@ -402,6 +407,11 @@ class SimDisk:
         known = [self._names.items(), self._synced_names.items(), *(change.items() for change in self._unsynced)]
         corrupt = {name for items in known for name, inode in items if inode is not None and inode.is_damaged}
         return corrupt | (self._lost - self._names.keys())
+
+    @property
+    def has_damage(self) -> bool:
+        """Return whether any file that exists is corrupt."""
+        return not self.damaged().isdisjoint(self._names)
 
     def is_damaged_within(self, name: str, start: int, stop: int) -> bool:
         """Return whether any byte of the file in [start, stop) is corrupt or unreadable now."""

@@ -133,6 +133,8 @@ class SimNode:
         self.triggers: dict[str, Callable[[], None]] = {}
         # Is called when the node's process has ended. The argument says whether the node may be restarted.
         self.on_end: Callable[[bool], None] = lambda _may_start: None
+        # Why the node's latest process ended.
+        self.last_words = ""
         self.starts = 0
         self.rng = random.Random(seed)
 
@@ -377,6 +379,7 @@ class SimNode:
         process, self.process = self.process, None
         if process is None:
             return
+        self.last_words = why
         self.world.invariants.trace.note("end", self.name, why)
         process.loop.die()
         if process.is_open:

@@ -6,6 +6,7 @@ from raftpay.raft.rules.invariants import NodeInvariants
 from tests.lab.sim.mutations import (
     backups,
     clients,
+    damage,
     disk,
     leadership,
     members,
@@ -34,6 +35,7 @@ MUTANTS: Final[tuple[Mutant, ...]] = (
     *snapshots.MUTANTS,
     *disk.MUTANTS,
     *scrub.MUTANTS,
+    *damage.MUTANTS,
     *clients.MUTANTS,
     *backups.MUTANTS,
     *standbys.MUTANTS,
