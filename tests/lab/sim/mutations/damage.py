@@ -16,6 +16,10 @@ def fill_with_zeros(fill: Callable[..., bool], journal: SalvagedJournal, index: 
     return fill(journal, index, term, payload[:1] + bytes(len(payload) - 1))
 
 
+def end_at_any_damage(ends_before: Callable[..., bool], journal: SalvagedJournal, index: int) -> bool:
+    return journal.term_at(index - 1) is not None or ends_before(journal, index)
+
+
 def mutant(name: str, taken_out: str, mutation: Mutation, violation: str) -> Mutant:
     return Mutant(name, "rot", taken_out, (mutation,), faults=(KIND,), violation=violation)
 
@@ -42,7 +46,7 @@ MUTANTS: Final = (
     mutant(
         "salvage-keeps-the-tail",
         "a damaged journal is cut off at its first damaged entry",
-        Returns(SalvagedJournal._ends_before, True),
+        Around(SalvagedJournal._ends_before, end_at_any_damage),
         "durability",
     ),
     mutant(
