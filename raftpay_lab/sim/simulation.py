@@ -82,6 +82,16 @@ class SimPlan:
     def damages_everywhere(self) -> bool:
         return damage_everywhere.KIND in self.kinds
 
+    def backup_scenario(self) -> BackupScenario | None:
+        """Return what happens to the backup. The damage of all disks takes the place of a takeover."""
+        if self.damages_everywhere:
+            return BackupScenario(lease_s=LEASE_S, is_synchronous=True) if self.is_synchronous else None
+        return self.scenario or draw_scenario(self.seed, is_synchronous=self.is_synchronous)
+
+    def lasting_faults(self, scenario: BackupScenario | None) -> LastingFaults | None:
+        is_drawn = self.has_lasting_faults and not self.damages_everywhere
+        return self.lasting or (LastingFaults.draw(self.seed, scenario) if is_drawn else None)
+
     def command(self) -> str:
         """Return the `raftpay sim` command line that reproduces this run."""
         parts = [f"raftpay sim --seed {self.seed} --nodes {self.nodes} --requests {self.requests}"]
@@ -143,19 +153,10 @@ class Simulation:
             first_number=first_number(run.seed),
             group_accounts=group_accounts(run.seed),
         )
-        scenario = run.scenario or draw_scenario(run.seed, is_synchronous=run.is_synchronous)
-        if run.damages_everywhere:
-            # The damage takes the place of a takeover and of lasting faults.
-            scenario = BackupScenario(lease_s=LEASE_S, is_synchronous=True) if run.is_synchronous else None
-            settings = damage_everywhere.settings_for(settings, run.seed)
-        if scenario is not None and scenario.is_lazy:
-            settings = settings.with_short_segments()
-        is_lasting = run.has_lasting_faults and not run.damages_everywhere
-        self.lasting = run.lasting or (LastingFaults.draw(run.seed, scenario) if is_lasting else None)
+        scenario = run.backup_scenario()
+        self.lasting = run.lasting_faults(scenario)
         self.progress: ProgressChecker | None = None
-        if self.lasting is not None and self.lasting.target_latency_s:
-            # A log of a few KiB would be compacted away within one round trip to such a target.
-            settings = settings.with_usual_request_timeout().with_long_log()
+        settings = self._fit_settings(settings, scenario)
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)
         self.backup = SimBackup(run.seed, scenario, self.schedule, self.invariants, settings.replica.sizes)
@@ -192,6 +193,16 @@ class Simulation:
         self._extend_workload()
         self._fault_rng = random.Random(rng.getrandbits(64))
         self._draw_faults(FIRST_FAULT_S + (network.CALM_S if drawn else 0.0))
+
+    def _fit_settings(self, settings: SimSettings, scenario: BackupScenario | None) -> SimSettings:
+        if self.plan.damages_everywhere:
+            settings = damage_everywhere.settings_for(settings, self.plan.seed)
+        if scenario is not None and scenario.is_lazy:
+            settings = settings.with_short_segments()
+        if self.lasting is not None and self.lasting.target_latency_s:
+            # A log of a few KiB would be compacted away within one round trip to such a target.
+            settings = settings.with_usual_request_timeout().with_long_log()
+        return settings
 
     def _extend_workload(self) -> None:
         run, sockets = self.plan, self.sockets
