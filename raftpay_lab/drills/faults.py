@@ -53,6 +53,8 @@ _LASTS_S: Final = (0.2, 2.5)
 _PAID_WHILE_FULL: Final = 30_000
 _FULL_LASTS_MAX_S: Final = 6.0
 _FILL_TIMEOUT_S: Final = 120.0
+# A read from full disks may first have to wait for all nodes to start.
+_READ_TIMEOUT_S: Final = 60.0
 _REBUILD_TIMEOUT_S: Final = 150.0
 
 
@@ -199,7 +201,7 @@ class LocalFaultInjector:
 
     def _read(self, when: str) -> None:
         try:
-            with Client(self._cluster.addresses) as client:
+            with Client(self._cluster.addresses, deadline_s=_READ_TIMEOUT_S) as client:
                 if not all(client.lookup_accounts(self._payers.accounts)):
                     self.unread.append(f"{when}: an account is missing")
         except ClientError as error:
