@@ -158,6 +158,8 @@ def outage(report: DrillReport | PastDrill) -> str:
 def lost_count(report: DrillReport | PastDrill) -> str:
     """Format the number of lost payments. Zero becomes "unknown" if the drill failed before verifying the ledger."""
     is_judged = isinstance(report, DrillReport) and report.cases and ALL_THERE in (one.claim for one in report.findings)
+    if isinstance(report, DrillReport) and report.zone_cases:
+        is_judged = report.zone_cases[-1].lost is not None
     return f"{report.lost.count:,}" if report.is_good or is_judged or report.lost.count else "unknown"
 
 

@@ -15,7 +15,7 @@ from raftpay_lab.drills.cluster_loss import nodes_of
 from raftpay_lab.drills.load import Payers
 from raftpay_lab.drills.report import DrillLog, PaymentSums, WebhookCounts, ZoneCase, payments
 from raftpay_lab.drills.system.receiver import WebhookReceiver, serving
-from raftpay_lab.drills.system.sites import SITE_TIMEOUT_S, wait_until
+from raftpay_lab.drills.system.sites import wait_until
 from raftpay_lab.drills.verification import DrillFinding, finding, ledger_size, too_many, verify_ledger
 from raftpay_lab.drills.zones.callers import TASKS, Caller, HttpCaller
 from raftpay_lab.drills.zones.distance import measure_distance
@@ -151,8 +151,10 @@ def charge_losses(cases: Sequence[ZoneCase], lost_at: Sequence[float]) -> list[Z
 
 def _check_webhooks(receiver: WebhookReceiver, callers: Collection[Payers], drill_log: DrillLog) -> None:
     paid = {caller.transfer(number).id for caller in callers for number in caller.acknowledged()}
-    wait_until(lambda: paid <= {one.id for one in receiver.bookings}, timeout_s=SITE_TIMEOUT_S)
-    booked = [one.id for one in receiver.bookings]
+    booked: list[str] = []
+    # A relay that is only behind has lost nothing, so wait for as long as more webhooks come.
+    while not paid.issubset(booked) and wait_until(lambda: len(receiver.bookings) > len(booked)):  # noqa: B023  used at once
+        booked = [one.id for one in receiver.bookings]
     drill_log.webhooks, findings = webhook_findings(paid, booked, repeat_count=receiver.repeat_count)
     drill_log.findings += findings
 

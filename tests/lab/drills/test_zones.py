@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay_lab.charts.timeline import Ack, TimeSpan
 from raftpay_lab.drills.report import DistanceCost, DrillLog, WebhookCounts, ZoneCase, conclude
-from raftpay_lab.drills.report_page import placement_summary, render_page, zone_row
+from raftpay_lab.drills.report_page import lost_count, placement_summary, render_page, zone_row
 from raftpay_lab.drills.zones.cases import charge_losses, longest_wait_s, webhook_findings
 from raftpay_lab.drills.zones.links import CLIENTS, DelayedLinks, ProxiedPort
 from tests.lab.drills.test_node_and_cluster_loss import drill
@@ -83,6 +83,7 @@ def test_the_report_sums_up_the_placement() -> None:
 
     report = conclude(drill_log)
 
+    assert lost_count(replace(report, is_good=False)) == "0"
     rows = dict(placement_summary(report))
     assert rows["Single payment, p50"].startswith("2.3 ms more")
     assert rows["64 callers"].startswith("0.75 of")
