@@ -188,7 +188,7 @@ class SnapshotShipper:
             cluster_id=target.cluster_id,
             founding_id=raft.bootstrap_id,
             node=self._name,
-            taken_ns=target.clock_ns(),
+            taken_ns=target.environment.clock_ns(),
             index=index,
             digest=digest,
             snapshot=None if snapshot is None else SnapshotObject(start, snapshot.term, snapshot.digest.hex()),

@@ -4,7 +4,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from statistics import median_low
 from typing import Final
 
@@ -43,14 +42,6 @@ class BackupTarget:
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
         self.payment_calls = PaymentCalls()
 
-    def clock_ns(self) -> int:
-        """Return the time by which to date a backup: this machine's, unless the majority's clocks say otherwise."""
-        raft = self.replica.raft
-        own_ns, agreed_ns = self.environment.clock_ns(), raft.agreed_ns
-        if agreed_ns is None or abs(own_ns - agreed_ns) <= raft.options.clock_error_max_s * 1e9 / 2:
-            return own_ns
-        return agreed_ns
-
     def new_worker(self) -> StoreWorker:
         """Return a worker for calls that payments may wait for. They must be safe to repeat."""
         return RepeatingWorker(self.replica, self.environment.threads, self.payment_calls)
@@ -74,9 +65,7 @@ class BackupTarget:
 
     def open(self) -> BackupRepository:
         if self._backups is None:
-            self._backups = open_backups(
-                self.config.target, self.config.key, replace(self.environment, clock_ns=self.clock_ns)
-            )
+            self._backups = open_backups(self.config.target, self.config.key, self.environment)
         if (identity := self._backups.store.identity()) != self._identity:
             self._accept(self._backups, identity)
         return self._backups

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import random
-import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -11,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from raftpay.backup import log_shipper
-from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.log_shipper import LogShipper
 from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository
@@ -265,27 +263,5 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
             with rebuild_ledger(backups, history.recipe(history.end), tmp_path, WindowSizes()) as rebuilt_state:
                 assert rebuilt_state.replica.ledger.transfer_count == number + 1
                 assert rebuilt_state.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
-
-    run_scenario(scenario)
-
-
-def test_a_node_whose_clock_is_set_back_dates_the_backup_by_the_clusters_time(
-    run_cluster: RunCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    an_hour_behind = BackupEnvironment(clock_ns=lambda: time.time_ns() - 3600 * 10**9)
-    monkeypatch.setattr("raftpay.server.node.REAL_ENVIRONMENT", an_hour_behind)
-    (target := tmp_path / "target").mkdir()
-    backups = BackupRepository(FolderStore(target))
-
-    async def scenario() -> None:
-        async with run_cluster(f"{STEADY}{backup_to(target)}") as cluster:
-            leader = await cluster.leader()
-            client = await cluster.client(leader)
-            await client.create_accounts("alice", "bob")
-            await until(lambda: backups.states())
-            await pay(client, "t1")
-            await until(lambda: backups.history("test").end >= leader.raft.applied_index)
-
-            assert abs(backups.history("test").last_ns - time.time_ns()) < 60 * 10**9
 
     run_scenario(scenario)
