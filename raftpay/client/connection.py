@@ -22,6 +22,7 @@ from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, Rpc
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
 
+# For each of the three steps of a dial: connecting with TLS, logging in, and the handshake.
 CONNECT_TIMEOUT_S: Final = 1.0
 # How long a request that could go to another node waits for a connection. The dial goes on without it.
 HEAD_START_S: Final = 0.1
@@ -480,12 +481,14 @@ class ConnectionPool:
     async def _try_dial(self, address: str) -> Connection | OSError:
         try:
             tls = None if self._secure is None else self._secure()
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                connection = self._open.get(address)
-                if connection is None or not connection.is_open:
+            connection = self._open.get(address)
+            if connection is None or not connection.is_open:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     connection = await self._open_connection(address, tls)
-                    if tls is not None and tls.token:
+                if tls is not None and tls.token:
+                    async with asyncio.timeout(CONNECT_TIMEOUT_S):
                         await connection.log_in(tls.token)
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await self._greet(connection)
         except (ConfigError, ProtocolError) as error:
             return ConnectionError(str(error))

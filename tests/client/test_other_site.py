@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftpay import AsyncClient, ChangePage, NotCommitted, Rejected
 from raftpay.client.connection import CONNECT_TIMEOUT_S, HEAD_START_S, SEARCH_S
 from raftpay.wire.rpc import RpcRequest, encode_error
+from raftpay.wire.sockets import dial
 from tests.client.clock import run_unhurried
 from tests.client.peer import Arrival, Peer, answer, peers, refuse, stay_silent
 from tests.client.test_leader_probe import status_of, tell
@@ -193,6 +194,21 @@ def test_a_slow_refusal_of_the_token_reaches_the_caller(silent):
             with pytest.raises(Rejected, match="unknown token"):
                 await client.status()
 
+    run_unhurried(scenario())
+
+
+def test_a_client_reaches_a_node_whose_dial_takes_over_a_second_in_all(monkeypatch):
+    """With TLS and a token a dial has four round trips, which between continents take that long."""
+
+    async def distant_dial(*args, **options):
+        await asyncio.sleep(0.8 * CONNECT_TIMEOUT_S)
+        return await dial(*args, **options)
+
+    async def scenario():
+        async with distant_peer() as node, client_of(node.address) as client:
+            assert (await client.create_transfer(transfer("t"), deadline_s=3)).is_ok
+
+    monkeypatch.setattr("raftpay.client.connection.dial", distant_dial)
     run_unhurried(scenario())
 
 
