@@ -85,20 +85,24 @@ class CompiledReplies:
         Each attempt starts afresh and never yields. So a reply shows the ledger at one moment, after the query began.
         """
         cache = self._replier.cache
+        has_waited_for_lock = False
         for _ in range(ATTEMPTS_MAX):
             cache.misses = None
             cache.misses_max = DISK_READS_MAX - self._disk_reads
             try:
                 found = attempt()
+            except native.paging.FilesLocked:
+                if has_waited_for_lock:
+                    return None
+                has_waited_for_lock = True
+                yield from as_disk_job(self._wait_for_lock)
+                continue
             except self._declined:
                 found = None
-            if (misses := cache.misses) is not None:
-                if not (yield from self._wait_for(misses)):
-                    return None
-            elif found is None and self._lock.locked():
-                yield from as_disk_job(self._wait_for_lock)
-            else:
+            if (misses := cache.misses) is None:
                 return found
+            if not (yield from self._wait_for(misses)):
+                return None
         return None
 
     def _wait_for(self, misses: "native.paging.Misses") -> Slices[bool]:

@@ -333,6 +333,19 @@ def test_it_waits_while_another_thread_reads(story):
     assert encoded(quick.finish(slices)) == encoded(story.node.kept.account_transfers(query))
 
 
+def test_it_waits_for_that_thread_once_and_only_if_it_needs_the_files(story):
+    replies = story.node.quick.replies
+
+    with story.node.archive.read_cache.lock:
+        assert list(replies.balance_at("nobody", 1)) == []
+        slices = replies.account_page(AccountQuery("a", limit=3), with_balances=False)
+        job = next(slices)
+    run(job.steps)
+
+    with story.node.archive.read_cache.lock:
+        assert list(slices) == []
+
+
 WALLETS = [f"w{number}" for number in range(300)]
 
 

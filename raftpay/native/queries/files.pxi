@@ -70,6 +70,10 @@ class NotAtOnce(Exception):
     """Stops a query of the Replier that needs a wait for the disk, a repair, too much work, or a rare rule."""
 
 
+class FilesLocked(NotAtOnce):
+    """Stops a query that needs the files while another thread reads them."""
+
+
 class NotCached(NotAtOnce):
     """Stops one part of a query at a miss. The other parts may go on, so that the disk works on all misses at once."""
 

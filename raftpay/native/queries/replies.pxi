@@ -252,7 +252,7 @@ cdef class Replier(RowReader):
     cdef int _lock_files(self) except -1:
         if not self._is_locked:
             if not self._lock.acquire(False):
-                raise NotAtOnce
+                raise FilesLocked
             self._is_locked = True
         return 0
 
