@@ -15,7 +15,7 @@ from raftpay.raft.rules.elections import Elections
 from raftpay.raft.rules.pysyncobj_state import LEADER, RaftState
 from raftpay.raft.rules.read_index import PendingReads
 from raftpay.raft.rules.replication import Replication
-from raftpay.server.queries.reads import LinearizableReads
+from raftpay.server.queries.reads import LinearizableReads, PendingQuery
 from raftpay.server.rpc.calls import Call
 from tests.lab.sim.mutations.mutant import Mutant
 from tests.lab.sim.mutations.operators import Around, Given, Instead, Returns, Skipped
@@ -33,10 +33,10 @@ def refuse_proposals(applier: Applier) -> None:
 
 
 def join_round(
-    reads: LinearizableReads, call: Call, steps: Iterator[None], ahead: object = None, *, is_heavy: bool = False
+    reads: LinearizableReads, call: Call, steps: Iterator[None], ahead: object = None, **options: object
 ) -> None:
     if reads._has_room(call):
-        (reads._waiting if reads._round is None else reads._served).append((call, steps, is_heavy))
+        (reads._waiting if reads._round is None else reads._served).append(PendingQuery(call, steps, **options))
         reads._scheduler.update_counts(call, 1)
         if reads._round is None:
             reads._start_round()
