@@ -17,7 +17,6 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Final, cast
 
 from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError
@@ -60,9 +59,11 @@ PEERS_WAIT_S: Final = 15.0
 _ASK_AGAIN_S: Final = 1.0
 _SNAPSHOT_BYTES_MAX: Final = 1 << 40
 _SNAPSHOT_PART: Final = part_name(b"")
+_INTERRUPTED: Final = "The repair was interrupted: start the peers that are down, and then this node again"
 _LAST_ADVICE: Final = (
     "If most nodes cannot start, move their data directories aside, and run `raftpay recover` on an intact one, or "
-    f"`raftpay restore` if there is none. Else: {REBUILD_ADVICE}"
+    "`raftpay restore` if there is none. Both can lose the last payments, so keep those directories. "
+    f"Else: {REBUILD_ADVICE}"
 )
 
 
@@ -89,7 +90,10 @@ class StartRepair:
                 repairs.append(repaired)
 
     async def repair(self, error: CorruptionError) -> list[str]:
-        """Repair something after `StoredReplica.open` has raised `error`, and name it. Or raise CorruptionError."""
+        """Repair something after `StoredReplica.open` has raised `error`, and name it.
+
+        Raises CorruptionError, or DiskFullError if there is no room for the repair.
+        """
         if isinstance(error, DivergedLedgerError):
             raise error
         try:
@@ -104,6 +108,9 @@ class StartRepair:
         peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
         if not damage.files and damage.has_log:
             raise error
+        if not damage.snapshots:
+            # Without a snapshot the node may know only the founders, which can have been replaced long ago.
+            peers.addresses |= {name: address for name, address in self.raft.peers.items() if name != self.raft.name}
         if peers.addresses:
             log_line(logger, logging.WARNING, "asking the peers for damaged files", error=without_advice(error))
             try:
@@ -112,7 +119,8 @@ class StartRepair:
                     return damage.repaired
             finally:
                 await peers.stop()
-        raise CorruptionError(f"{without_advice(error)}. {_advice(damage, peers)}") from error
+        advice = _INTERRUPTED if self.is_stopping() else _advice(damage, peers)
+        raise CorruptionError(f"{without_advice(error)}. {advice}") from error
 
     async def _ask_peers(self, damage: "_Damage", peers: FilePeer) -> bool:
         loop = asyncio.get_running_loop()
@@ -221,11 +229,28 @@ class _Fetcher:
             if last.log_index >= gap.index and not self._peers.is_old_copy and await self._fetch_snapshot(peer, last):
                 return
 
+    async def _download(self, peer: str, name: str, size_max: int, part: str) -> bool:
+        """Return whether the peer has delivered the file into `part`. Raises DiskFullError."""
+        errors: list[DiskFullError] = []
+
+        def take(chunk: bytes, offset: int) -> None:
+            try:
+                write_chunk(self._store.disk, part, chunk, offset)
+            except DiskFullError as error:
+                errors.append(error)
+                raise
+
+        is_here = await self._peers.fetch(peer, name, size_max, take)
+        if errors:
+            self._store.forget([part])
+            raise DiskFullError(f"no room to repair {name}: {errors[0]}. Free some space, and start this node again")
+        return is_here
+
     async def _fetch_file(self, file: StateFile) -> bool:
         part = part_name(file.digest)
         for peer in () if self._is_stopping() else self._peers.reached:
-            if await self._peers.fetch(peer, file.name, file.size_bytes, partial(write_chunk, self._store.disk, part)):
-                with suppress(CorruptionError, DiskFullError):
+            if await self._download(peer, file.name, file.size_bytes, part):
+                with suppress(CorruptionError):
                     run_steps(self._store.receive_file(part, file))
                     self._damage.files = [other for other in self._damage.files if other.name != file.name]
                     self._damage.note_repaired(file.name, peer=peer)
@@ -236,13 +261,9 @@ class _Fetcher:
 
     async def _fetch_entries(self, peer: str) -> None:
         """Fill the journal's gaps in order, up to the first entry that the peer does not have."""
-        damage, shown = self._damage, set[EntryId]()
+        damage = self._damage
         for gap in damage.journal.gaps(damage.base, damage.hard_state.term):
-            for witness in gap.witnesses:
-                if witness not in shown and await self._read_entry(peer, witness) is None:
-                    return
-                shown.add(witness)
-            if self._is_stopping() or not await self._fill(peer, gap):
+            if self._is_stopping() or not (await self._has_witnesses(peer, gap) and await self._fill(peer, gap)):
                 return
             damage.is_journal_outdated = True
             self.fetched_count += 1
@@ -250,8 +271,15 @@ class _Fetcher:
     async def _fill(self, peer: str, gap: Gap) -> bool:
         for term in gap.terms:
             if (payload := await self._read_entry(peer, EntryId(gap.index, term))) is not None:
-                return self._damage.journal.fill(gap.index, term, payload)
+                # A new leader may have replaced the peer's entries since it showed the witnesses.
+                return await self._has_witnesses(peer, gap) and self._damage.journal.fill(gap.index, term, payload)
         return False
+
+    async def _has_witnesses(self, peer: str, gap: Gap) -> bool:
+        for witness in gap.witnesses:
+            if await self._read_entry(peer, witness) is None:
+                return False
+        return True
 
     async def _read_entry(self, peer: str, entry: EntryId) -> bytes | None:
         return await self._peers.read(peer, entry_name(*entry), self._payload_bytes_max)
@@ -259,9 +287,8 @@ class _Fetcher:
     async def _fetch_snapshot(self, peer: str, last: EntryId) -> bool:
         """Fetch a peer's snapshot, and from any peer the files that it names. Return whether all are in place."""
         store, hard_state, written = self._store, self._damage.hard_state, SnapshotResult()
-        take = partial(write_chunk, store.disk, _SNAPSHOT_PART)
-        with suppress(CorruptionError, DiskFullError):
-            is_here = await self._peers.fetch(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, take)
+        with suppress(CorruptionError):
+            is_here = await self._download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART)
             if is_here and await self._fetch_named_files():
                 # No entry of a node is ever from a later term than the node's own.
                 if last.term > hard_state.term:
@@ -292,7 +319,7 @@ class _Fetcher:
 
 def _advice(damage: _Damage, peers: FilePeer) -> str:
     """Say what the operator can do, the least drastic first. Other files than the shared ones differ between nodes."""
-    steps = ["No peer has an intact copy"]
+    steps = ["No peer could repair that"]
     if absent := sorted(peers.addresses.keys() - peers.ever_reached):
         steps = [f"A peer may have an intact copy: start {', '.join(absent)}, and then this node again"]
     if shared := [file.name for file in damage.files if not (is_table_file(file.name) and is_replaceable(file.name))]:

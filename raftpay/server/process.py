@@ -18,7 +18,7 @@ import signal
 import socket
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from raftpay.config import ClusterConfig, address_complaint
@@ -31,6 +31,8 @@ from raftpay.wire.limits import clients_max, raise_file_limit
 
 logger = logging.getLogger("raftpay.node")
 
+_START_EXTENSION_S: Final = 600
+
 
 def notify_systemd_started(loop: asyncio.AbstractEventLoop) -> None:
     """Tell systemd that the node is ready, and keep feeding its watchdog from the event loop (see sd_notify(3)).
@@ -42,6 +44,25 @@ def notify_systemd_started(loop: asyncio.AbstractEventLoop) -> None:
         # systemd recommends sending keep-alives at half the watchdog's timeout.
         if interval_s := int(os.environ.get("WATCHDOG_USEC", "0")) / 2e6:
             _feed_watchdog(loop, path, interval_s)
+
+
+@contextlib.contextmanager
+def extended_start(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Keep systemd from ending a start whose loop runs. A long repair from peers ends by itself if it stalls."""
+    timer: asyncio.TimerHandle | None = None
+
+    def extend(path: str) -> None:
+        nonlocal timer
+        _notify_systemd(path, f"EXTEND_TIMEOUT_USEC={_START_EXTENSION_S * 10**6}")
+        timer = loop.call_later(_START_EXTENSION_S / 10, extend, path)
+
+    if path := os.environ.get("NOTIFY_SOCKET"):
+        timer = loop.call_later(_START_EXTENSION_S / 10, extend, path)
+    try:
+        yield
+    finally:
+        if timer is not None:
+            timer.cancel()
 
 
 def _feed_watchdog(loop: asyncio.AbstractEventLoop, path: str, interval_s: float) -> None:
@@ -188,7 +209,8 @@ async def _run_once(
     if metrics := config.node(name).metrics:
         # Import this before the node starts, because the slow import would otherwise stall its event loop.
         from raftpay.server.watch.monitoring import HealthPort  # noqa: PLC0415
-    node = await Node.start(config, name, is_stopping=stop.done)
+    with extended_start(loop):
+        node = await Node.start(config, name, is_stopping=stop.done)
     if on_start is not None:
         on_start(node)
     loop.add_signal_handler(signal.SIGHUP, _reload, node)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.server.process import TIME_SLICE_NS, _note_bug, notify_systemd_started, shorten_time_slice
+from raftpay.server.process import TIME_SLICE_NS, _note_bug, extended_start, notify_systemd_started, shorten_time_slice
 from raftpay.wire.limits import raise_file_limit
 from tests.server.cluster import run_scenario, until
 
@@ -64,6 +64,23 @@ def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
             heard = [await loop.sock_recv(systemd, 99) for _ in range(3)]
 
             assert heard == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]
+
+        run_scenario(scenario)
+
+
+def test_systemd_is_asked_for_more_time_while_a_start_goes_on(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftpay.server.process._START_EXTENSION_S", 1)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(path := str(tmp_path / "notify"))
+        systemd.setblocking(False)
+        monkeypatch.setenv("NOTIFY_SOCKET", path)
+
+        async def scenario() -> None:
+            loop = asyncio.get_running_loop()
+            with extended_start(loop):
+                heard = [await loop.sock_recv(systemd, 99) for _ in range(2)]
+
+            assert heard == [b"EXTEND_TIMEOUT_USEC=1000000"] * 2
 
         run_scenario(scenario)
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.ledger import Account, AccountRecord, CreateAccountResult, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
@@ -118,13 +118,31 @@ def test_two_starting_nodes_give_each_other_the_file_that_the_other_has_damaged(
     run_scenario(scenario)
 
 
-def test_a_node_that_is_stopped_while_it_waits_for_a_file_names_the_peers_to_start(run_cluster: RunCluster) -> None:
+def test_a_node_that_is_stopped_while_it_waits_for_a_file_advises_no_recovery(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with filled(run_cluster, COMPACTING) as (cluster, client):
             await stop_with_damage(cluster, client, {"n1": 0})
 
-            with pytest.raises(CorruptionError, match=r"\.accounts: .*intact copy: start n2, n3, and then this node"):
+            with pytest.raises(CorruptionError, match=r"\.accounts: .*interrupted: .* and then this node again$"):
                 await cluster.start("n1", sizes=SIZES, is_stopping=lambda: True)
+
+    run_scenario(scenario)
+
+
+def test_a_node_without_room_for_its_repair_says_so_and_starts_once_there_is(run_cluster, monkeypatch) -> None:
+    def refuse(*_chunk: object) -> None:
+        raise DiskFullError("no space left")
+
+    async def scenario() -> None:
+        async with filled(run_cluster, COMPACTING) as (cluster, client):
+            await stop_with_damage(cluster, client, {"n1": 0})
+            await cluster.start("n2", sizes=SIZES)
+
+            with monkeypatch.context() as patch:
+                patch.setattr("raftpay.replica.start_repair.write_chunk", refuse)
+                with pytest.raises(DiskFullError, match=r"Free some space, and start this node again$"):
+                    await cluster.start("n1", sizes=SIZES)
+            await cluster.start("n1", sizes=SIZES)
 
     run_scenario(scenario)
 

@@ -1,11 +1,16 @@
 """Writing a damaged journal anew from what is left of it and from a peer's entries."""
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pytest
 
 from raftpay.errors import CorruptionError
+from raftpay.raft.io.file_transfer import entry_name
+from raftpay.replica.start_repair import _Fetcher
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import cluster_hash, encode_record
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
@@ -91,6 +96,21 @@ def test_an_entry_of_unknown_term_is_not_taken_from_another_log() -> None:
     disk.flip_bit(SEGMENT, place(6) + 24)
 
     assert repair(disk, log_of((1, 1, 1, 2, 2, 3, 3, 3))) == Gap(6, range(2, 5), (EntryId(7, 4),))
+
+
+def test_an_entry_is_not_taken_from_a_peer_whose_log_changes_after_it_has_shown_the_witness() -> None:
+    disk = disk_with(log_of(TERMS))
+    disk.flip_bit(SEGMENT, place(6) + 24)
+    journal = salvaged(disk)
+    logs = chain([log_of(TERMS)], repeat(log_of((1, 1, 1, 2, 2, 3, 3, 3))))
+
+    async def read(_peer: str, name: str, _size_max: int) -> bytes | None:
+        return {entry_name(entry.index, entry.term): entry.payload for entry in next(logs)}.get(name)
+
+    damage = SimpleNamespace(journal=journal, base=NO_SNAPSHOT, hard_state=SimpleNamespace(term=4), store=None)
+    asyncio.run(_Fetcher(damage, SimpleNamespace(read=read), 1000, lambda: False)._fetch_entries("n2"))
+
+    assert journal.term_at(6) is None
 
 
 def test_a_last_entry_of_unknown_term_is_taken_only_from_the_log_of_the_current_term() -> None:
