@@ -36,6 +36,7 @@ CLIENT_PORT: Final = 7201
 METRICS_PORT: Final = 9701
 KEY_NAME: Final = "backup.key"
 IDENTITY_NAME: Final = "backup.identity"
+BACKUP_ENV_NAME: Final = "backup.env"
 # In a node's folder, this file tells install.sh which folder the node must be able to write its backup to.
 _BACKUP_FOLDER_NAME: Final = "backup-folder"
 # The node's systemd unit hides these, by ProtectHome and PrivateTmp.
@@ -384,6 +385,8 @@ class NewHost:
         self._document["nodes"] = {other: table for other, table in tables.items() if other not in places.values()}
         self._config = parse(_render_document(self._document), config.path)
         self._keys = _secrets(config)
+        if name != old and (variables := config.path.parent / old / BACKUP_ENV_NAME).is_file():
+            self._keys = {**self._keys, BACKUP_ENV_NAME: variables}
         self.node: NodeConfig = self._config.node(name)
         # `is_member` is true if the cluster already knows the node. `folder` is what to copy to the new host.
         self.is_member, self.folder = name in by_name, config.path.parent / name

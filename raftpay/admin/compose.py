@@ -13,8 +13,8 @@ from typing import Final
 
 import raftpay
 from raftpay.addresses import is_loopback, split_address
-from raftpay.admin.cluster_files import backup_folder
-from raftpay.admin.site import BACKUP_ENV_NAME, SiteProcess
+from raftpay.admin.cluster_files import BACKUP_ENV_NAME, backup_folder
+from raftpay.admin.site import SiteProcess
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError
 

@@ -16,7 +16,7 @@ import msgspec
 
 from raftpay.addresses import is_loopback, split_address
 from raftpay.admin.certificates import GATEWAYS_CA, make_gateway_certificate, refresh_gateway
-from raftpay.admin.cluster_files import add_unit, bare_host, section, write_secret
+from raftpay.admin.cluster_files import BACKUP_ENV_NAME, add_unit, bare_host, section, write_secret
 from raftpay.admin.env_file import rewritten
 from raftpay.admin.first_tokens import GRANTS_NAME, Grant, tls_folder
 from raftpay.client.ids import new_token
@@ -28,7 +28,6 @@ from raftpay.wire.tls import NODES_CA
 GATEWAY_PORT: Final = 7300
 RELAY_METRICS_PORT: Final = 9702
 SECRET_NAME: Final = "webhook.secret"  # noqa: S105 - a file name
-BACKUP_ENV_NAME: Final = "backup.env"
 _RELAY: Final = "relay"
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftpay import Account, Client
 from raftpay.admin.bootstrap import bootstrap_cluster
-from raftpay.admin.cluster_files import NewHost, ReplacementNode, make_cluster
+from raftpay.admin.cluster_files import NewHost, ReplacementNode, make_cluster, write_secret
 from raftpay.backup.keys import make_key_files
 from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
@@ -62,6 +62,17 @@ def test_the_folder_has_the_present_members_and_no_secret_but_its_own(tmp_path):
     new = load(host.folder / "cluster.toml")
     assert (list(new.nodes), new.spares, new.node("n5").zone) == (["n1", "n3", "n4", "n5"], ("n5",), "zn2")
     assert new.backup.key == host.folder / "backup.key"
+
+
+def test_the_new_host_gets_the_old_ones_credentials_for_the_backup(tmp_path):
+    config = made(tmp_path)
+    write_secret(tmp_path / "pay/n2/backup.env", "AWS_ACCESS_KEY_ID=dummy\n")
+    host = NewHost(config, members_of(config), "n2", ReplacementNode("n4", "host4"))
+
+    host.write_folder()
+
+    assert (host.folder / "backup.env").read_text() == "AWS_ACCESS_KEY_ID=dummy\n"
+    assert not (host.folder / "backup.env").stat().st_mode & 0o077
 
 
 def test_it_can_be_repeated_until_the_new_node_has_taken_over(tmp_path):
