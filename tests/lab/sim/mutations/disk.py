@@ -60,6 +60,7 @@ MUTANTS: Final = (
         "an fsync that began before a cut counts for what was appended after it",
         (Unwritten(SyncJob, "index", within=Journal.truncate_from),),
         faults=("exile", "slow"),
+        first=20,
     ),
     Mutant(
         "write-again",

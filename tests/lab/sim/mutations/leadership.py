@@ -112,7 +112,7 @@ MUTANTS: Final = (
         "S15",
         "a leader that nobody answers stays in office for 30 s",
         (Given(RaftState.tick_as_leader, {"fallback_timeout_s": 30.0}),),
-        first=8,
+        first=19,
     ),
     Mutant(
         "ready-with-own-entry",
@@ -126,7 +126,7 @@ MUTANTS: Final = (
         "S11",
         "a leader that steps down calls refused what the next one may commit",
         (Instead(Applier.abandon, refuse_proposals),),
-        first=8,
+        first=19,
     ),
     Mutant(
         "proposals-end-with-leadership",

@@ -33,6 +33,7 @@ MUTANTS: Final = (
         "S23",
         "a start forgets the changes of the members that are in the log",
         (Returns(Journal.indexes_starting_with, (), within=RaftLog.__init__),),
+        first=11,
     ),
     Mutant(
         "members-in-snapshot",
@@ -70,6 +71,7 @@ MUTANTS: Final = (
         "what a disk had acknowledged stays counted after it was replaced, and when the new one says that it has less",
         (Skipped(Replication.met), Unwritten(FollowerProgress, "match_index", within=FollowerProgress.answered)),
         faults=("exile", "wipe"),
+        first=30,
     ),
     Mutant(
         "found-with-empty-disks-only",

@@ -57,7 +57,7 @@ MUTANTS: Final = (
         "S1",
         "a follower cuts what a message repeats, whether or not a term differs",
         (Returns(is_conflict, True),),
-        first=5,
+        first=22,
     ),
     Mutant(
         "previous-term",
