@@ -189,7 +189,7 @@ def _is_synchronous(settings: CliSettings) -> bool:
     try:
         while not (leader := _leader(settings)).is_synchronous and leader.following and time.monotonic() < end_s:
             time.sleep(0.2)
-    except (ConfigError, NotCommitted):
+    except ConfigError:
         return False
     return leader.is_synchronous
 
