@@ -140,13 +140,14 @@ fuzz-http: .venv .venv/dev
 	$(BIN)/python -m tests.gateway.kills
 
 # The compiled ledger with every memory access checked, and with few fingerprints, so that many ids share one.
+# The sanitizer writes its report past Python's capture, and cannot run under a limit on memory.
 sanitize: .venv .venv/test
 	rm -rf .venv-sanitize && mkdir .venv-sanitize
 	cp -r raftpay raftpay_lab tests pyproject.toml hatch_build.py .venv-sanitize && rm -f .venv-sanitize/raftpay/native/*.so
 	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
 	cd .venv-sanitize && export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc && \
-		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/history/test_account_history.py tests/history/test_quick_replies.py tests/history/index/test_lookup_records.py tests/history/index/test_account_index.py tests/history/test_queries.py tests/app/test_views.py tests/gateway/test_request_parser.py::test_a_key_that_stands_twice_is_found_among_many_keys_and_around_nested_objects tests/ledger
+		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q --capture=sys -k 'not under_a_limit' tests/history/test_account_history.py tests/history/test_quick_replies.py tests/history/index/test_lookup_records.py tests/history/index/test_account_index.py tests/history/test_queries.py tests/app/test_views.py tests/gateway/test_request_parser.py::test_a_key_that_stands_twice_is_found_among_many_keys_and_around_nested_objects tests/ledger
 
 # Fresh stories of a payer who follows what `raftpay pay` tells him.
 judge: .venv .venv/test
