@@ -333,7 +333,8 @@ class DamageEverywhere:
             member.is_damaged = True
             member.disk.flip_bit(name, self._rng.randrange(len(backup)), self._rng.randrange(8))
         self._start_all()
-        self._wait(REPAIR_S, lambda: all(member.is_corrupt for member in self._members))
+        # Before it gives up, a node tries each snapshot of each peer.
+        self._wait(REPAIR_S * len(self._members), lambda: all(member.is_corrupt for member in self._members))
         for member in self._members:
             advice = member.last_words.partition("If no node has ")[2].partition(". ")[0]
             if not (member.is_corrupt and name in advice and "raftpay restore --copy" in advice):
