@@ -160,8 +160,8 @@ def test_a_rejoin_stores_no_key_until_it_is_final(tmp_path: Path) -> None:
         old.start_node("n2")
         with pytest.raises(Rejected, match="Add --identity"):
             site._ask("n2", commit)
-        new.kill_all()  # It would upload the hidden history again.
         (tmp_path / "target" / "history").rename(tmp_path / "hidden")
+        (tmp_path / "target" / "history").touch()  # Otherwise the running nodes would upload it again.
         site._ask("n1", commit)
         run(old, f"standby rejoin --lazy --identity {identity}")
 
