@@ -70,7 +70,8 @@ QUERIES = {
 }
 # These last; how they end is tried in cluster/test_up.py, testing/test_demo.py and tests/lab/drills.
 DRILLS = {
-    ("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site", "harmless")
+    ("drill", kind)
+    for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site", "zones", "harmless")
 }
 LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), ("drill", "system"), ("local", "load"), *DRILLS}
 # A lost token would be lost for ever, so it is printed first.

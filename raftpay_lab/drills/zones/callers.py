@@ -21,7 +21,7 @@ _PER_S: Final = 25
 TASKS: Final = 8
 
 
-class Caller(Payers):
+class TimedCaller(Payers):
     """Sends single payments at a low rate. A latency counts from the first attempt, so no backlog is part of it."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
@@ -33,7 +33,7 @@ class Caller(Payers):
         return await super()._run_to_completion(call, client, work, time.monotonic())
 
 
-class HttpCaller(Caller):
+class HttpCaller(TimedCaller):
     """Sends each payment to the first of `gateways`, which are ports, and to the next if it fails or is late."""
 
     _session: aiohttp.ClientSession

@@ -17,7 +17,7 @@ from raftpay_lab.drills.report import DrillLog, PaymentSums, WebhookCounts, Zone
 from raftpay_lab.drills.system.receiver import WebhookReceiver, serving
 from raftpay_lab.drills.system.sites import wait_until
 from raftpay_lab.drills.verification import DrillFinding, finding, ledger_size, too_many, verify_ledger
-from raftpay_lab.drills.zones.callers import TASKS, Caller, HttpCaller
+from raftpay_lab.drills.zones.callers import TASKS, HttpCaller, TimedCaller
 from raftpay_lab.drills.zones.distance import measure_distance
 from raftpay_lab.drills.zones.placement import Placement, RoundTrips, running_placement
 
@@ -51,7 +51,7 @@ def drill_zones(options: ZonesOptions, folder: Path, drill_log: DrillLog, say: C
         placement.start_programs(url, receiver.secret)
         addresses = placement.cluster.addresses
         with (
-            Caller(addresses) as python,
+            TimedCaller(addresses) as python,
             HttpCaller(addresses, placement.gateways) as http,
         ):
             rehearsal = _Rehearsal(placement, python, http, options.fault_s)
