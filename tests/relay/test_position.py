@@ -159,14 +159,16 @@ def test_a_new_relay_that_only_stands_by_gives_no_warning(tmp_path, caplog):
     caplog.set_level(logging.INFO, "raftpay.relay")
 
     async def scenario():
-        async with (
-            with_shop(tmp_path) as ledger,
-            Receiver() as shop,
-            relaying(ledger.admin, tmp_path / "first", shop.table()),
-        ):
-            await shop.wait("funds")
-            async with relaying(ledger.admin, tmp_path / "second", shop.table()):
-                await until(lambda: "standing by" in caplog.text)
+        async with with_shop(tmp_path) as ledger, Receiver() as shop:
+            # A relay that stops stores its position, so that this differs from the second relay's `after`.
+            async with relaying(ledger.admin, tmp_path / "first", shop.table()):
+                await shop.wait("funds")
+            await pay(ledger.admin, "t1")
+            async with relaying(ledger.admin, tmp_path / "first", shop.table()):
+                await shop.wait("t1")
+                caplog.clear()
+                async with relaying(ledger.admin, tmp_path / "second", shop.table()):
+                    await until(lambda: "standing by" in caplog.text)
 
     run_scenario(scenario)
 
