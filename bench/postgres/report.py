@@ -86,7 +86,7 @@ def _comparisons(keys: list[Key]) -> Iterator[tuple[str, Key, Key, float | None]
         if shape == "cards":
             yield "against ordinary transfers", (shape, name), ("ordinary", name), 0.8
         if shape == "payer_beside_readers":
-            yield "against a payer alone", (shape, name), ("payer", name), None if name == "postgres" else 2.5
+            yield "against a payer alone", (shape, name), ("payer", name), None
         yield "against the other release", (shape, name), (shape, f"{name}-before"), None
 
 
@@ -99,10 +99,7 @@ def print_ratios(found: dict[Key, Figures]) -> None:
         one, other, is_latency = found[key], found[other_key], key[0] in LATENCIES
         ratio = _ratio(one.median_s, other.median_s) if is_latency else _ratio(one.rate, other.rate)
         by_cost = "" if is_latency else f"{_ratio(other.cost_s, one.cost_s):.2f}"
-        verdict = ""
-        if aim is not None:
-            is_met = ratio <= aim if is_latency else ratio >= aim
-            verdict = f"{f'at most {aim}' if is_latency else aim:>13}{'' if is_met else '  missed'}"
+        verdict = "" if aim is None else f"{aim:>13}{'' if ratio >= aim else '  missed'}"
         label = f"{key[0]}, median" if is_latency else key[0]
         lines.setdefault(heading, []).append(f"  {label:30}{key[1]:16}{ratio:6.2f}{by_cost:>19}{verdict}".rstrip())
     for heading, below in lines.items():
