@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from raftpay.raft.io.file_transfer import SNAPSHOT_LIST_NAME
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -149,7 +150,8 @@ class MessageChecker:
     def _check_given(self, process: CheckedProcess, receiver: str, file: str) -> None:
         key = (process.name, process.hard_state.incarnation, receiver, file)
         self._given[key] += 1
-        if self._given[key] > FILE_SENDS_MAX and not file.startswith("entry/"):
+        # A node under repair asks for the list of snapshots in each round.
+        if self._given[key] > FILE_SENDS_MAX and not file.startswith("entry/") and file != SNAPSHOT_LIST_NAME:
             raise self._trace.violated(
                 "damaged files are not sent again and again",
                 f"{process.name} sends {receiver} {file} for the {self._given[key]}th time",
