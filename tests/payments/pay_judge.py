@@ -447,6 +447,9 @@ def judge(seed: int, kind: type[Story] = Story) -> Story:
                     story.live()
                 except Injustice as error:
                     raise Injustice("\n".join([f"seed {seed}: {error}", *story.told])) from None
+                except Exception as error:
+                    error.add_note("\n".join([f"seed {seed}", *story.told]))
+                    raise
             node.wait(lambda: node.connections == 0, "all have hung up")
             return story
     finally:

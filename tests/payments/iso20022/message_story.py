@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import uuid
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from raftpay import AsyncClient
 from raftpay.errors import RaftpayError
@@ -83,6 +84,12 @@ class MessageStory(Story):
         else:
             self.dice.choice(self.unpaid).forms.append(f"text {len(self.told)}")
         self.write()
+
+    def copy(self) -> Path:
+        """No spreadsheet opens a message. One that the colleague had changed, the payer could not send again."""
+        path = Story.copy(self)
+        path.write_bytes(self.path.read_bytes())
+        return path
 
     def run_twin(self, path) -> None:
         async def post() -> None:
