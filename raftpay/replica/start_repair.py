@@ -24,7 +24,7 @@ from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
 from raftpay.history.chain import lookup_of
 from raftpay.history.chain_reader import try_read_lookup_header
 from raftpay.history.files import is_intact
-from raftpay.history.missing import is_partial
+from raftpay.history.missing import is_partial, read_marker
 from raftpay.log import log_line
 from raftpay.raft.io.file_peer import FilePeer
 from raftpay.raft.io.file_transfer import entry_name, write_chunk
@@ -107,7 +107,7 @@ class StartRepair:
         log = RaftLog(cast(Journal, damage.journal), damage.hard_state, damage.store.newest)
         peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
         if not damage.files and damage.has_log:
-            raise error
+            raise CorruptionError(f"{without_advice(error)}. {_LAST_ADVICE}") from error
         if not damage.snapshots:
             # Without a snapshot the node may know only the founders, which can have been replaced long ago.
             peers.addresses |= {name: address for name, address in self.raft.peers.items() if name != self.raft.name}
@@ -260,24 +260,45 @@ class _Fetcher:
         return False
 
     async def _fetch_entries(self, peer: str) -> None:
+        damage = self._damage
+        await self._fill_after(peer, damage.base)
+        # The snapshot covers the lost entries before it, but only their sizes show where the journal ends.
+        if damage.journal.last_found < damage.base and not damage.has_log:
+            await self._fill_after(peer, damage.journal.last_found)
+
+    async def _fill_after(self, peer: str, start: EntryId) -> None:
         """Fill the journal's gaps in order, up to the first entry that the peer does not have."""
         damage = self._damage
-        for gap in damage.journal.gaps(damage.base, damage.hard_state.term):
-            if self._is_stopping() or not (await self._has_witnesses(peer, gap) and await self._fill(peer, gap)):
+        moved = dict[EntryId, EntryId]()
+        for gap in damage.journal.gaps(start, damage.hard_state.term):
+            if gap.witnesses and (last := gap.witnesses[-1]) not in moved:
+                moved[last] = await self._skip_older_terms(peer, last, gap.terms.start)
+            witnesses = [moved.get(witness, witness) for witness in gap.witnesses]
+            if self._is_stopping() or not (await self._has(peer, witnesses) and await self._fill(peer, gap, witnesses)):
                 return
             damage.is_journal_outdated = True
             self.fetched_count += 1
 
-    async def _fill(self, peer: str, gap: Gap) -> bool:
+    async def _skip_older_terms(self, peer: str, witness: EntryId, term: int) -> EntryId:
+        """Move a witness past the peer's older entries. A later entry of its term shows the same leader's log."""
+        index = witness.log_index
+        while term < witness.term and not self._is_stopping():
+            if await self._has(peer, [EntryId(index, term)]):
+                index += 1
+            else:
+                term += 1
+        return EntryId(index, witness.term)
+
+    async def _fill(self, peer: str, gap: Gap, witnesses: list[EntryId]) -> bool:
         for term in gap.terms:
             if (payload := await self._read_entry(peer, EntryId(gap.index, term))) is not None:
                 # A new leader may have replaced the peer's entries since it showed the witnesses.
-                return await self._has_witnesses(peer, gap) and self._damage.journal.fill(gap.index, term, payload)
+                return await self._has(peer, witnesses) and self._damage.journal.fill(gap.index, term, payload)
         return False
 
-    async def _has_witnesses(self, peer: str, gap: Gap) -> bool:
-        for witness in gap.witnesses:
-            if await self._read_entry(peer, witness) is None:
+    async def _has(self, peer: str, entries: list[EntryId]) -> bool:
+        for entry in entries:
+            if await self._read_entry(peer, entry) is None:
                 return False
         return True
 
@@ -300,10 +321,15 @@ class _Fetcher:
         return written.info is not None
 
     async def _fetch_named_files(self) -> bool:
+        disk = self._store.disk
         fetched = set[StateFile]()
+        # A node that is still fetching its history goes on with that once it runs.
+        marked = expand_file_lists(disk, read_marker(disk) if is_partial(disk) else ())
+        postponed = {file.name for file, _ in marked if is_segment_file(file.name)}
         while True:
             lacking = list[StateFile]()
             run_steps(self._store.lacking(_SNAPSHOT_PART, lacking))
+            lacking = [file for file in lacking if file.name not in postponed]
             if not lacking:
                 return True
             for file in first_to_fetch(lacking):

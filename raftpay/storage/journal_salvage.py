@@ -5,13 +5,14 @@ one. So the end of the log is judged as in journal_recovery.py: only an unsynced
 
 An index and a term identify an entry on every node (Raft paper 5.3). If the term of a damaged entry is lost too, and
 those of its neighbours differ, it is taken only from a peer that has the next known entry, and so has the same log.
+The end of the log is found by placing the fetched entries where they were, until no damaged bytes are left.
 
 A journal whose records are out of order, as after a misdirected write, or whose superblock is lost, is not salvaged.
 """
 
 from bisect import bisect_right
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -25,6 +26,7 @@ from raftpay.storage.journal_format import (
     SegmentHeader,
     decode_header,
     decode_payload,
+    decode_segment_header,
     encode_record,
     find_headers,
     has_lost_sector,
@@ -80,7 +82,11 @@ class SalvagedJournal:
         self._disk, self._cluster = disk, cluster
         self._records: dict[int, _Record] = {}
         self._segments: dict[int, bytes] = {}
+        # The number of each segment with an intact header, by its first index.
+        self._segment_starts: dict[int, int] = {}
         self._salt = self._synced_index = 0
+        # The last entry with an intact header. If there is none, it is the entry before the last segment.
+        self.last_found = EntryId(0, 0)
         try:
             self._read()
             self.is_usable = True
@@ -105,25 +111,29 @@ class SalvagedJournal:
         if now.truncate_segment or self._disk.exists(RESET_NAME):
             raise CorruptionError("a truncation could not be completed")
         numbers = filter(None, map(segment_number, self._disk.list("journal")))
-        last = EntryId(0, 0)
         for number in sorted(number for number in numbers if number >= now.first_segment):
             data = self._segments[number] = _read_readable(self._disk, segment_name(number))
+            with suppress(CorruptionError):
+                if (head := decode_segment_header(data, segment_name(number), self._cluster)) and head.number == number:
+                    self._segment_starts[head.first_index] = number
+                    if not self._records:
+                        self.last_found = EntryId(head.first_index - 1, head.previous_term)
             for start, header in find_headers(data, 0, self._salt):
                 span = _Span(number, start, start + _record_bytes(header.length))
-                is_later = header.index > last.log_index and header.term >= last.term
+                is_later = header.index > self.last_found.log_index and header.term >= self.last_found.term
                 if not is_later or not _are_adjacent(self._span_of(header.index - 1), span):
                     raise CorruptionError(f"entry {header.index} is misplaced")
                 payload = decode_payload(data, start, self._salt, index=header.index, term=header.term)
                 self._records[header.index] = _Record(header.term, payload, span)
                 self._synced_index = max(self._synced_index, header.durable_index)
-                last = EntryId(header.index, header.term)
+                self.last_found = EntryId(header.index, header.term)
 
     def _span_of(self, index: int) -> _Span | None:
         return self._records[index].span if index in self._records else None
 
     def _unexplained(self) -> Iterator[bytes]:
         """Yield the bytes that are in use after the last record that was found, for each segment."""
-        last = (self._span_of(self._found[-1]) if self._found else None) or _Span(0, 0, 0)
+        last = self._span_of(self.last_found.log_index) or _Span(0, 0, 0)
         for number, data in self._segments.items():
             if number >= last.number:
                 yield data[last.stop if number == last.number else SEGMENT_HEADER_BYTES :].rstrip(b"\0")
@@ -190,7 +200,8 @@ class SalvagedJournal:
         if (own := self._span_of(index)) is not None:
             return has_lost_sector(self._segments[own.number], own.start, own.stop)
         if (before := self._span_of(index - 1)) is None:
-            return index > self._index_max
+            placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
+            return index > self._index_max or (bool(placed) and self._ends_before(max(placed) + 1))
         places = (before.number, before.stop), (before.number + 1, SEGMENT_HEADER_BYTES)
         return not any(self._has_damaged_header(*place) for place in places)
 
@@ -207,9 +218,15 @@ class SalvagedJournal:
             return False
         self._records[index] = _Record(term, payload, span)
         self.last_index = max(self.last_index, index)
+        # Later entries that were fetched first get their places now.
+        while span and (later := self._records.get(index + 1)) and later.span is None:
+            span = later.span = self._span_after(index, _record_bytes(len(later.payload or b"")))
+            index += 1
         return True
 
     def _span_after(self, index: int, size: int) -> _Span | None:
+        if (number := self._segment_starts.get(index + 1)) is not None:
+            return _Span(number, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES + size)
         if (before := self._span_of(index)) is None:
             return None
         if before.number in self._segments and before.stop + size > len(self._segments[before.number]):

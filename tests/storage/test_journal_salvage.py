@@ -1,16 +1,16 @@
 """Writing a damaged journal anew from what is left of it and from a peer's entries."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from itertools import chain, repeat
+from itertools import combinations
 from types import SimpleNamespace
 
 import pytest
 
 from raftpay.errors import CorruptionError
 from raftpay.raft.io.file_transfer import entry_name
-from raftpay.replica.start_repair import _Fetcher
+from raftpay.replica.start_repair import _Damage, _Fetcher
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import cluster_hash, encode_record
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
@@ -48,19 +48,35 @@ def salvaged(disk: SimDisk) -> SalvagedJournal:
     return SalvagedJournal(disk, cluster_hash(TINY.cluster_id))
 
 
+class DamagedLog(SimpleNamespace):
+    """A damaged journal with its snapshot and term, but without the other files of a data directory."""
+
+    store = None
+    first_gap = _Damage.first_gap
+    has_log = _Damage.has_log
+
+    def ask(self, read: Callable[[str], bytes | None]) -> None:
+        async def read_from_peer(_peer: str, name: str, _size_max: int) -> bytes | None:
+            return read(name)
+
+        asyncio.run(_Fetcher(self, SimpleNamespace(read=read_from_peer), 1000, lambda: False)._fetch_entries("n2"))
+
+
+def damaged_log(disk: SimDisk, snapshot: EntryId = NO_SNAPSHOT, term: int = 4) -> DamagedLog:
+    return DamagedLog(journal=salvaged(disk), base=snapshot, hard_state=SimpleNamespace(term=term))
+
+
+def served(log: list[Entry]) -> dict[str, bytes]:
+    return {entry_name(entry.index, entry.term): entry.payload for entry in log}
+
+
 def repair(disk: SimDisk, peer: list[Entry], snapshot: EntryId = NO_SNAPSHOT, term: int = 4) -> Gap | None:
     """Repair the journal from the peer's log, or return the gap that this cannot fill."""
-    journal, copies = salvaged(disk), {EntryId(entry.index, entry.term): entry for entry in peer}
-    for gap in journal.gaps(snapshot, term):
-        copy = next((entry for entry in peer if entry.index == gap.index and entry.term in gap.terms), None)
-        if (
-            copy is None
-            or not copies.keys() >= {*gap.witnesses}
-            or not journal.fill(gap.index, copy.term, copy.payload)
-        ):
-            return gap
-    journal.write(snapshot)
-    return None
+    damage = damaged_log(disk, snapshot, term)
+    damage.ask(served(peer).get)
+    if (gap := damage.first_gap) is None:
+        damage.journal.write(snapshot)
+    return gap
 
 
 def entries(disk: SimDisk) -> list[Entry]:
@@ -101,16 +117,17 @@ def test_an_entry_of_unknown_term_is_not_taken_from_another_log() -> None:
 def test_an_entry_is_not_taken_from_a_peer_whose_log_changes_after_it_has_shown_the_witness() -> None:
     disk = disk_with(log_of(TERMS))
     disk.flip_bit(SEGMENT, place(6) + 24)
-    journal = salvaged(disk)
-    logs = chain([log_of(TERMS)], repeat(log_of((1, 1, 1, 2, 2, 3, 3, 3))))
+    damage, asked = damaged_log(disk), list[str]()
 
-    async def read(_peer: str, name: str, _size_max: int) -> bytes | None:
-        return {entry_name(entry.index, entry.term): entry.payload for entry in next(logs)}.get(name)
+    def read(name: str) -> bytes | None:
+        terms = (1, 1, 1, 2, 2, 3, 3, 3) if entry_name(7, 4) in asked else TERMS
+        asked.append(name)
+        return served(log_of(terms)).get(name)
 
-    damage = SimpleNamespace(journal=journal, base=NO_SNAPSHOT, hard_state=SimpleNamespace(term=4), store=None)
-    asyncio.run(_Fetcher(damage, SimpleNamespace(read=read), 1000, lambda: False)._fetch_entries("n2"))
+    damage.ask(read)
 
-    assert journal.term_at(6) is None
+    assert entry_name(6, 3) in asked
+    assert damage.journal.term_at(6) is None
 
 
 def test_a_last_entry_of_unknown_term_is_taken_only_from_the_log_of_the_current_term() -> None:
@@ -120,6 +137,62 @@ def test_a_last_entry_of_unknown_term_is_taken_only_from_the_log_of_the_current_
     assert repair(disk, log_of((1, 1, 1, 2, 2, 3))) is not None
     assert repair(disk, log_of((1, 1, 1, 3, 3, 4))) is not None
     assert repair(disk, log_of(TERMS)) is None
+
+
+def test_a_last_entry_from_before_the_current_term_is_taken_from_a_log_that_reaches_that_term() -> None:
+    log = log_of((1, 1, 2, 2))
+    disk = disk_with(log)
+    disk.flip_bit(SEGMENT, place(4) + 24)
+
+    assert repair(disk, log_of((1, 1, 2, 2, 2, 3))) is not None
+    assert (repair(disk, log_of((1, 1, 2, 2, 2, 3, 4))), entries(disk)) == (None, log)
+
+
+def test_an_unreadable_sector_across_the_snapshot_and_a_lost_last_segment_are_repaired() -> None:
+    log = log_of([4] * 13)
+    disk = disk_with(log)
+    disk.fail_sectors(SEGMENT, 1536, 1)
+    disk.lose("journal/00000002.seg")
+    damage = damaged_log(disk, EntryId(10, 4))
+
+    damage.ask(served(log[10:]).get)
+    assert (damage.journal.last_found, damage.first_gap) == (EntryId(7, 4), Gap(14, range(4, 5)))
+    damage.ask(served(log[:10]).get)
+    damage.journal.write(damage.base)
+
+    assert entries(disk) == log
+
+
+@pytest.mark.parametrize("count", [11, 13])
+def test_any_two_faults_near_the_end_are_repaired_wherever_the_snapshot_is(count: int) -> None:
+    """The first segment holds ten entries. Each fault leaves the last entry's length, or loses its whole segment."""
+    peer = log_of([2] * 9 + [4] * 6)
+    log, second = peer[:count], "journal/00000002.seg"
+    faults = [
+        lambda disk: disk.flip_bit(SEGMENT, place(9) + 12),
+        lambda disk: disk.flip_bit(SEGMENT, place(10) + 24),
+        lambda disk: disk.fail_sectors(SEGMENT, 1536, 1),
+        lambda disk: disk.flip_bit(second, place(count - 10) + 24),
+        lambda disk: disk.lose(SEGMENT),
+        lambda disk: disk.lose(second),
+    ]
+    for pair in combinations(range(len(faults)), 2):
+        for last in peer[7 : count + 1]:
+            disk = disk_with(log)
+            for number in pair:
+                faults[number](disk)
+
+            gap = repair(disk, peer[: max(count, last.index)], EntryId(last.index, last.term))
+
+            assert gap is None, (pair, last.index)
+            assert [entry for entry in entries(disk) if entry.index > last.index] == log[last.index :]
+
+
+def test_a_peers_entry_that_does_not_fit_its_place_is_refused() -> None:
+    disk = disk_with(log_of(TERMS))
+    disk.flip_bit(SEGMENT, place(3) + 90)
+
+    assert repair(disk, [Entry(3, 1, b"shorter")]) == Gap(3, range(1, 2))
 
 
 def test_an_unreadable_end_is_not_taken_for_the_end_of_the_log() -> None:

@@ -1,0 +1,87 @@
+"""Real nodes that cannot start from their own snapshots."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from raftpay.errors import CorruptionError
+from raftpay.history.missing import is_partial
+from raftpay.replica.start_repair import StartRepair
+from raftpay.server.node import Node
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.snapshots import SnapshotResult
+from tests.server.cluster import STEADY, Cluster, run_scenario, until
+from tests.server.test_members import client_of, with_n4
+from tests.server.test_partial_history import PAID, compact, refilling
+from tests.server.test_scrubbing import RunCluster
+from tests.server.test_sealing import SIZES
+
+
+async def stop_and_lose_snapshots(cluster: Cluster, node: Node) -> None:
+    await cluster.close_node(node)
+    for path in (node.node_config.data / "snapshots").glob("*.snap"):
+        path.write_bytes(b"damaged")
+
+
+def test_a_node_that_lacks_history_takes_a_snapshot_without_it(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with refilling(run_cluster) as refill:
+            cluster, name = refill.cluster, refill.wiped.name
+            await stop_and_lose_snapshots(cluster, refill.wiped)
+            await compact(refill.other)
+
+            await cluster.start(name, sizes=SIZES)
+
+            replica = cluster.nodes[name].replica
+            assert (replica.ledger.transfer_count, is_partial(replica.disk)) == (PAID, True)
+            refill.give_back()
+            await until(lambda: not is_partial(replica.disk))
+
+    run_scenario(scenario)
+
+
+def test_a_node_that_knows_only_the_founders_also_needs_the_others_in_its_cluster_file(
+    run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY) as cluster:
+            client = await client_of(cluster)
+            cluster.config = config = with_n4(cluster.config)
+            await cluster.start("n4")
+            await client.add_member("n4", peer=config.node("n4").peer, client=config.node("n4").client)
+            await client.close()
+            n1, n2, n3, n4 = cluster.nodes.values()
+            await until(lambda: n4.raft.is_voter and n1.raft.applied_index == n4.raft.last_index)
+            await compact(n1)
+            await stop_and_lose_snapshots(cluster, n1)
+            await until(lambda: n4.raft.applied_index >= n1.replica.journal.last_index)
+            await compact(n4)
+            for node in (n4, n3, n2):
+                await cluster.close_node(node)
+
+            with monkeypatch.context() as patch:
+                patch.setattr("raftpay.server.node.StartRepair", partial(StartRepair, wait_s=0.0))
+                with pytest.raises(CorruptionError, match="start n2, n3, n4, and then this node again"):
+                    await cluster.start("n1")
+            await cluster.start("n4", "n1")
+
+            assert cluster.nodes["n1"].replica.snapshots.newest.index == n4.replica.snapshots.newest.index
+
+    run_scenario(scenario)
+
+
+def test_a_node_whose_intact_snapshot_does_not_load_says_what_to_do(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY) as cluster:
+            node, _ = await cluster.followers()
+            await compact(node)
+            await cluster.close_node(node)
+            store = replace(node.replica.snapshots, disk=RealDisk(node.node_config.data))
+            run_steps(store.write(store.newest.header, [b"no ledger"], SnapshotResult()))
+
+            with pytest.raises(CorruptionError, match=r"^snapshot: .*`raftpay node rebuild`"):
+                await cluster.start(node.name)
+
+    run_scenario(scenario)
