@@ -21,13 +21,13 @@ import msgspec
 from raftpay.errors import ConfigError, LocalClusterError, NotCommitted, RaftpayError
 from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, Summary, pay_file
-from raftpay.payments.sample import SampleOptions, SamplePaths, write_sample
 from raftpay.payments.worker_pool import BATCHES_PER_WORKER
 from raftpay_lab.charts.throughput_chart import render
 from raftpay_lab.charts.timeline import Ack
 from raftpay_lab.demo.failover import FailoverMoments, LeaderKiller
 from raftpay_lab.demo.proof import observe, prove, read_payment_file, read_refused
 from raftpay_lab.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
+from raftpay_lab.sample import SampleOptions, SamplePaths, write_sample
 
 MARKER_NAME: Final = ".raftpay-demo"
 _MARKER_TEXT: Final = "This folder belongs to `raftpay demo`, which clears away what it made here before.\n"

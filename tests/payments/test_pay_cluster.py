@@ -12,7 +12,7 @@ from raftpay.client import Client
 from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, PayRun, Summary, check_file, pay_file
 from raftpay.payments.register import CURRENCY
-from raftpay.payments.sample import SampleOptions, SamplePaths, write_sample
+from raftpay_lab.sample import SampleOptions, SamplePaths, write_sample
 from tests.conftest import own_cluster
 
 cluster = own_cluster

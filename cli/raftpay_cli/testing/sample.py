@@ -1,14 +1,14 @@
-"""The command `raftpay sample`, which writes sample files of accounts and payments with raftpay.payments.sample."""
+"""The command `raftpay sample`, which writes sample files of accounts and payments with raftpay_lab.sample."""
 
 from pathlib import Path
 
 import click
 
-from raftpay.payments.sample import SampleOptions, write_sample
 from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit
 from raftpay_cli.settings import CliSettings
+from raftpay_lab.sample import SampleOptions, write_sample
 
 _DEFAULT = SampleOptions()
 

@@ -14,7 +14,7 @@ from raftpay.payments.iso20022 import status, xml_parser
 from raftpay.payments.iso20022.message import IsoMessage
 from raftpay.payments.iso20022.xml_parser import MessageError, is_xml
 from raftpay.payments.options import machine_clock
-from raftpay.payments.sample import SampleOptions, write_sample
+from raftpay_lab.sample import SampleOptions, write_sample
 from tests.payments.iso20022.messages import (
     ANN,
     BOB,

@@ -12,7 +12,7 @@ from raftpay.ledger import CreateAccounts, CreateTransferResult, CreateTransfers
 from raftpay.ledger.types import Command
 from raftpay.payments import Noun, PayOptions, check_file
 from raftpay.payments.forms import AccountForm, PaymentForm
-from raftpay.payments.sample import CARD, REFUND, RENT, SALARY, SampleOptions, SamplePaths, write_sample
+from raftpay_lab.sample import CARD, REFUND, RENT, SALARY, SampleOptions, SamplePaths, write_sample
 
 pytestmark = pytest.mark.medium
 

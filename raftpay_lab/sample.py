@@ -4,7 +4,7 @@ Employers pay salaries, people pay rents and shops, and shops give refunds. Each
 its id looks like an IBAN. The payments are written as CSV or as an ISO 20022 message (pain.001.001.09).
 
 The ledger accepts the payments in any order, because nobody spends more than their overdraft limit. Memory use grows
-only with the number of accounts. `raftpay sample`, the demo and the benchmarks use this module.
+only with the number of accounts. `raftpay sample`, the demo and the system drill use this module.
 """
 
 import csv
