@@ -14,12 +14,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from raftpay.admin.discovery import survey_cluster
+from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.backup.rebuild import LazyRestore, rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, open_backups
 from raftpay.client import Client, NodeStatus
 from raftpay.config import ClusterConfig, load, render_local
-from raftpay.errors import NotCommitted
+from raftpay.errors import ConfigError, NotCommitted
 from raftpay.failover.quorum_loss import execute_plan, make_plan
 from raftpay.failover.restore import RestoreSummary
 from raftpay.ledger import CreateTransferResult, TransferQuery
@@ -207,6 +207,15 @@ class LiveNode:
     # The client address of the cluster's leader.
     leader: str
     certificate: Path | None
+
+
+def choose_live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
+    """Choose the node to compare the backup with, preferring a follower because the leader is the busiest."""
+    found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
+    if view.leader is None or not found:
+        raise ConfigError("the cluster has no leader to compare the backup with: see `raftpay status`")
+    *_, status, address = min(found, key=lambda one: one[:2])
+    return LiveNode(status, address, view.member_addresses[view.leader.name], certificate)
 
 
 def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 from raftpay.atomic_file import replace_atomically
 from raftpay.client import Client
 from raftpay.config import render_local
-from raftpay.errors import ClientError
+from raftpay.errors import ClientError, ConfigError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState
 from raftpay.local.ports import free_pairs
 from raftpay_lab.charts.timeline import TimeSpan, gap_around
@@ -252,8 +252,22 @@ class FaultsOptions:
     seed: int
 
 
+def isolate(kinds: list[str] | None, say: Callable[[str], None]) -> list[str]:
+    """Enter private network and mount namespaces if the faults need them. Return the fault kinds that can run."""
+    if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
+        return kinds
+    try:
+        namespaces.enter_namespaces()
+    except ConfigError as error:
+        if kinds is not None:
+            raise ConfigError(f"the faults {' and '.join(ISOLATED_KINDS)} are not possible here: {error}") from error
+        say(f"Without {' and '.join(ISOLATED_KINDS)}: {error}.")
+        return [kind for kind in KINDS if kind not in ISOLATED_KINDS]
+    return kinds or list(KINDS)
+
+
 def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Run the fault drill on a new cluster in this folder. Any of ISOLATED_KINDS needs `enter_namespaces` first."""
+    """Run the fault drill on a new cluster in this folder. Any of ISOLATED_KINDS needs `isolate` first."""
     rng, end_at = random.Random(options.seed), time.monotonic() + options.minutes * 60
     hosts = _write_config(folder, options)
     (folder / "clocks").mkdir()

@@ -175,6 +175,8 @@ def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
 
 ACCOUNTS: Final = 50
 TASKS: Final = 8
+# How many payments per second a drill sends to a production cluster.
+_LIVE_PER_S: Final = 200
 BATCH: Final = 5
 SILENCE_MAX_S: Final = 45.0
 # Each transfer carries the longest allowed reference, so that the journals grow quickly.
@@ -380,3 +382,8 @@ class Payers(BackgroundLoad):
             await client.create_accounts([Account(account, self.currency) for account in self.accounts])
         self._schedule.skip_backlog()
         await super()._generate()
+
+
+def live_payers(addresses: Iterable[str], certificate: Path | None) -> Payers:
+    """Return payers for a cluster that is in use. They pay slowly, and in the test currency."""
+    return Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=certificate)

@@ -25,7 +25,7 @@ from raftpay.local.control import SOCKET_NAME, ControlRequest, send
 from raftpay.local.ports import free_pairs
 from raftpay_lab.charts.timeline import TimeSpan, gap_around
 from raftpay_lab.drills.cluster_loss import RECOVERY_TIMEOUT_S
-from raftpay_lab.drills.load import BATCH, TASKS, Payers
+from raftpay_lab.drills.load import BATCH, TASKS, Payers, live_payers
 from raftpay_lab.drills.report import DrillLog, payments
 from raftpay_lab.drills.verification import ledger_size, verify_ledger
 
@@ -132,6 +132,20 @@ def wait_rebuilt(address: str, name: str, *, timeout_s: float, certificate: Path
     """Wait until a node is a voter again and has the whole ledger. Raises LocalClusterError on timeout."""
     if problem := wait_for(catch_up_problem, address, deadline_s=timeout_s, certificate=certificate):
         raise LocalClusterError(f"{name} is not back after {timeout_s:g} s: {problem}")
+
+
+def drill_new_node(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
+    """Run the node drill on a cluster that is started for the drill."""
+    with LocalCluster(folder) as cluster, Payers(cluster.addresses) as payers:
+        drill_log.cluster_id = cluster.config.cluster_id
+        drill_node(NewMachines(cluster), payers, drill_log, say)
+        cluster.kill_all()
+
+
+def drill_live_node(machines: Machines, drill_log: DrillLog, say: Callable[[str], None]) -> None:
+    """Run the node drill on a cluster that is in use."""
+    with live_payers(machines.addresses.values(), machines.certificate) as payers:
+        drill_node(machines, payers, drill_log, say)
 
 
 def drill_node(machines: Machines, payers: Payers, drill_log: DrillLog, say: Callable[[str], None]) -> None:

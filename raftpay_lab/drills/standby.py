@@ -6,8 +6,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.backup.repository import open_backups
 from raftpay.client import Client
+from raftpay.config import ClusterConfig
+from raftpay.errors import ConfigError
 from raftpay.local.cluster import LocalCluster
 from raftpay_lab.charts.timeline import TimeSpan, gap_around
 from raftpay_lab.drills.cluster_loss import (
@@ -26,6 +29,20 @@ from raftpay_lab.drills.verification import ledger_size, verify_ledger
 
 # A standby counts as caught up if its ledger is less than this many seconds old.
 _AGE_S_MAX: Final = 2.0
+
+
+def check_follows(standby: ClusterSurvey, primary: ClusterConfig, certificate: Path | None) -> int:
+    """Return the primary's bootstrap id. Raises ConfigError unless the standby really follows that cluster."""
+    addresses = {node.name: node.client for node in primary.nodes.values()}
+    leader = survey_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
+    if leader is None or standby.leader is None:
+        raise ConfigError("both clusters need a leader, so the drill did not begin: see `raftpay status` of each")
+    if (origin_id := standby.leader.epoch.origin_id) != leader.founding_id:
+        raise ConfigError(
+            f"the standby follows cluster {origin_id:x}, and would end that one, but {primary.path} is the file of "
+            f"{leader.founding_id:x}. The drill did not begin: name the cluster that it follows with --first"
+        )
+    return origin_id
 
 
 def drill_switch(

@@ -14,13 +14,11 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.admin.drill_history import FOLDER_NAME, PastDrill, read_drill_history
 from raftpay.admin.probe import TIMEOUT_S
 from raftpay.backup.repository import open_backups
-from raftpay.config import ClusterConfig, load
+from raftpay.config import load
 from raftpay.errors import ConfigError
-from raftpay.local.cluster import LocalCluster
 from raftpay.protocol.recovery import SILENCE_S_MIN
 from raftpay_cli.command import CliGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -28,12 +26,11 @@ from raftpay_cli.output import emit, key_value_table, say, styled_word, table
 from raftpay_cli.recovery.backup import identity_option
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.testing.demo import interrupted_by_signals
-from raftpay_lab.drills.cluster_loss import LiveNode, drill_quorum, drill_restore, drill_restore_live
-from raftpay_lab.drills.faults import ISOLATED_KINDS, KINDS, FaultsOptions, drill_faults
+from raftpay_lab.drills.cluster_loss import choose_live_node, drill_quorum, drill_restore, drill_restore_live
+from raftpay_lab.drills.faults import KINDS, FaultsOptions, drill_faults, isolate
 from raftpay_lab.drills.gray_failure import ROLES, SICKNESSES, GrayOptions, drill_gray
-from raftpay_lab.drills.load import Payers
-from raftpay_lab.drills.namespaces import enter_namespaces
-from raftpay_lab.drills.node_loss import NewMachines, drill_node, drill_site, live_machines
+from raftpay_lab.drills.load import live_payers
+from raftpay_lab.drills.node_loss import drill_live_node, drill_new_node, drill_site, live_machines
 from raftpay_lab.drills.report import DrillLog, DrillReport
 from raftpay_lab.drills.report_page import (
     CASE_HEADS,
@@ -50,7 +47,7 @@ from raftpay_lab.drills.report_page import (
 )
 from raftpay_lab.drills.runner import PAGE_NAME, run_drill
 from raftpay_lab.drills.standards import seconds
-from raftpay_lab.drills.standby import drill_new_switch, drill_promote, drill_switch
+from raftpay_lab.drills.standby import check_follows, drill_new_switch, drill_promote, drill_switch
 from raftpay_lab.drills.system import CUTOFF, DISASTERS
 from raftpay_lab.drills.system.automatic_recovery import drill_cutoff, drill_harmless, drill_unattended
 from raftpay_lab.drills.system.disasters import drill_system
@@ -60,8 +57,6 @@ from raftpay_lab.drills.zones import ZONE_FAULTS, ZONES
 from raftpay_lab.drills.zones.cases import ZonesOptions, drill_zones
 from raftpay_lab.drills.zones.placement import NODE_ZONES, RoundTrips
 
-# How many payments per second a drill sends to a production cluster.
-_LIVE_PER_S: Final = 200
 _QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
 # The default timeouts of `drill harmless`. They are long, as a restart may take half a minute on a busy machine.
 _GENEROUS: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
@@ -175,7 +170,7 @@ def faults(
     and the payments and reads of callers in Python and over HTTP must be linearizable. Each kind strikes at least
     once. The kinds cut, full and all-full need root. Your own clusters, network and disks are not touched.
     """
-    kinds = _isolated(kinds)
+    kinds = isolate(kinds, say)
     seed = random.randrange(10**6) if seed is None else seed
     options = FaultsOptions(kinds, minutes, int(nodes), seed)
     drill_log = DrillLog("faults", f"Faults strike: {', '.join(kinds)} (seed {seed})", nodes=int(nodes))
@@ -241,17 +236,11 @@ def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> 
     drill_log = DrillLog("node", "The leader's machine is lost with its disk, and replaced", is_live=live)
     if not live:
         drill_log.step = payments
-        return _run(settings, drill_log, out, lambda folder: _new_node(folder, drill_log))
+        return _run(settings, drill_log, out, lambda folder: drill_new_node(folder, drill_log, say))
     config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
     machines = live_machines(config, view, settings.certificate(), say)
     drill_log.cluster_id, drill_log.nodes = config.cluster_id, len(machines.addresses)
-
-    def body(_folder: Path) -> None:
-        addresses = machines.addresses.values()
-        with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=machines.certificate) as payers:
-            drill_node(machines, payers, drill_log, say)
-
-    return _run(settings, drill_log, out, body)
+    return _run(settings, drill_log, out, lambda _folder: drill_live_node(machines, drill_log, say))
 
 
 @drill.command()
@@ -357,13 +346,6 @@ def _checked_bucket(url: str) -> str:
     return url
 
 
-def _new_node(folder: Path, drill_log: DrillLog) -> None:
-    with LocalCluster(folder) as cluster, Payers(cluster.addresses) as payers:
-        drill_log.cluster_id = cluster.config.cluster_id
-        drill_node(NewMachines(cluster), payers, drill_log, say)
-        cluster.kill_all()
-
-
 @drill.command()
 @live_option
 @click.option("--from", "url", metavar="URL", help="Where the backup is.  [default: as in the cluster.toml]")
@@ -399,7 +381,7 @@ def restore(
     if url is None and config.backup is None:
         raise ConfigError(f"{config.path} has no section [backup]: name the backup target with --from")
     source = url or (config.backup.target if config.backup else "")
-    backups, live_node = open_backups(source, identity), _live_node(view, settings.certificate())
+    backups, live_node = open_backups(source, identity), choose_live_node(view, settings.certificate())
     scope = f"The backup is restored{' lazily' * lazy} beside the running cluster, as if that had been lost"
     drill_log = DrillLog("restore", scope, cluster_id=config.cluster_id, is_live=True, target=source)
     return _run(settings, drill_log, out, lambda at: drill_restore_live(live_node, backups, at, drill_log, lazy))
@@ -454,14 +436,14 @@ def switch(settings: CliSettings, payments: int, live: bool, first: Path | None,
     certificate, standby = settings.certificate(), view.member_addresses
     if config.standby is None:
         raise ConfigError(f"{config.path} has no section [standby]: name the standby with --config")
-    bootstrap_id = _followed_by(view, primary, certificate)
+    bootstrap_id = check_follows(view, primary, certificate)
     where = ", ".join(primary.client_addresses)
     say(f"This ends cluster {primary.cluster_id} ({bootstrap_id:x}) at {where} permanently.")
     drill_log.cluster_id, drill_log.nodes, drill_log.target = config.cluster_id, len(standby), config.standby.source
     addresses = [*primary.client_addresses, *standby.values()]
 
     def body(_folder: Path) -> None:
-        with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=certificate) as payers:
+        with live_payers(addresses, certificate) as payers:
             drill_switch(payers, standby, drill_log, say, certificate)
 
     return _run(settings, drill_log, out, body)
@@ -573,43 +555,6 @@ def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Pa
     return _run(
         settings, drill_log, out, partial(drill_harmless, times, number, drill_log=drill_log, say=say, minutes=minutes)
     )
-
-
-def _followed_by(standby: ClusterSurvey, primary: ClusterConfig, certificate: Path | None) -> int:
-    """Return the primary's bootstrap id. Raises ConfigError unless the standby really follows that cluster."""
-    addresses = {node.name: node.client for node in primary.nodes.values()}
-    leader = survey_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
-    if leader is None or standby.leader is None:
-        raise ConfigError("both clusters need a leader, so the drill did not begin: see `raftpay status` of each")
-    if (origin_id := standby.leader.epoch.origin_id) != leader.founding_id:
-        raise ConfigError(
-            f"the standby follows cluster {origin_id:x}, and would end that one, but {primary.path} is the file of "
-            f"{leader.founding_id:x}. The drill did not begin: name the cluster that it follows with --first"
-        )
-    return origin_id
-
-
-def _live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
-    """Choose the node to compare the backup with, preferring a follower because the leader is the busiest."""
-    found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
-    if view.leader is None or not found:
-        raise ConfigError("the cluster has no leader to compare the backup with: see `raftpay status`")
-    *_, status, address = min(found, key=lambda one: one[:2])
-    return LiveNode(status, address, view.member_addresses[view.leader.name], certificate)
-
-
-def _isolated(kinds: list[str] | None) -> list[str]:
-    """Enter private network and mount namespaces if the faults need them. Return the fault kinds that can run."""
-    if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
-        return kinds
-    try:
-        enter_namespaces()
-    except ConfigError as error:
-        if kinds is not None:
-            raise ConfigError(f"the faults {' and '.join(ISOLATED_KINDS)} are not possible here: {error}") from error
-        say(f"Without {' and '.join(ISOLATED_KINDS)}: {error}.")
-        return [kind for kind in KINDS if kind not in ISOLATED_KINDS]
-    return kinds or list(KINDS)
 
 
 @drill.command("list")
