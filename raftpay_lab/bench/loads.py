@@ -8,7 +8,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
@@ -81,6 +81,13 @@ LOADS: Final = {
 }
 # This load is not in LOADS, the default set, so it runs only if the user asks for it by name.
 WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
+
+
+def resized(load: Load, batch: int | None, payers: int | None) -> Load:
+    """Return the load with the requested batch size and number of payers, where those apply to it."""
+    if load is LOADS["single"]:
+        return load
+    return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
 
 
 class TransferSource:

@@ -1,7 +1,6 @@
 """The `raftpay bench` commands, which run the benchmarks of raftpay_lab.bench, and print or compare their results."""
 
 import asyncio
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +14,6 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.client import NodeStatus
-from raftpay.errors import ConfigError
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay_cli.command import DefaultCommandGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -24,18 +22,12 @@ from raftpay_cli.output import emit, is_confirmed, say, table
 from raftpay_cli.settings import CliSettings
 from raftpay_lab.bench.accounts import CURRENCY, PREFIX, SHAPE_ACCOUNTS
 from raftpay_lab.bench.comparison import RunDifference, differences, other_settings
-from raftpay_lab.bench.loads import LOADS, PAYERS, WALLET, Load
-from raftpay_lab.bench.results import FORMAT_VERSION, BenchResult, LoadResult, NodeUse
+from raftpay_lab.bench.loads import LOADS, PAYERS, WALLET, Load, resized
+from raftpay_lab.bench.remarks import remarks_on
+from raftpay_lab.bench.result_file import check_writable, read_result, write_result
+from raftpay_lab.bench.results import BenchResult, LoadResult, NodeUse
 from raftpay_lab.bench.runner import Bench
-from raftpay_lab.charts.latency_chart import LatencyRow, render_latencies
 from raftpay_lab.drills.load import LoadTarget, run_load
-
-# If the benchmark client used the CPU for more than this share of the time, it may have been the bottleneck.
-_BUSY_SHARE: Final = 0.9
-# If a run reaches less than this share of the requested rate, the cluster could not keep up.
-_KEPT_SHARE: Final = 0.98
-# A longer silence counts as an outage, because a cluster that is merely overloaded still answers some calls.
-_OUTAGE_S: Final = 1.0
 
 
 def _result_tables(result: BenchResult) -> Iterator[Table | Text | str]:
@@ -43,7 +35,7 @@ def _result_tables(result: BenchResult) -> Iterator[Table | Text | str]:
     yield ""
     yield _costs(result)
     for run in result.runs:
-        for remark in _remarks(run):
+        for remark in remarks_on(run):
             yield Text(f"{run.title}: {remark}", style="yellow")
 
 
@@ -78,38 +70,6 @@ def _costs(result: BenchResult) -> Table:
 def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
     """Return the mean use of a resource per transfer on these nodes, or None if there are no nodes or transfers."""
     return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
-
-
-def _longest_silence_s(run: LoadResult) -> float:
-    """Return the longest time during the benchmark in which calls were waiting and none was answered."""
-    longest = current = 0
-    for part in run.slices:
-        current = 0 if part.done else current + 1
-        longest = max(longest, current)
-    return longest * run.slice_s - (run.batch / run.wanted_per_s if run.wanted_per_s else 0.0)
-
-
-def _remarks(run: LoadResult) -> Iterator[str]:
-    if run.errors:
-        counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.errors.items()))
-        yield f"{counts}. Calls were retried where that is safe; latency counts from the first attempt."
-    if run.wrong_results:
-        counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.wrong_results.items()))
-        yield f"wrong results: {counts}. If nobody has changed the bench's accounts, report this as a bug."
-    if run.unanswered:
-        yield f"{run.unanswered:,} calls had no answer by the end; they count with the time that they had waited."
-    is_short = run.wanted_per_s is not None and run.done_per_s < _KEPT_SHARE * run.wanted_per_s
-    if is_short and (silence_s := _longest_silence_s(run)) >= _OUTAGE_S:
-        yield f"nothing was answered for {silence_s:.1f} s, so the cluster may have been down: see `raftpay status`"
-    elif is_short:
-        yield (
-            f"{run.wanted_per_s:,.0f} a second were too many. Latencies then grow for as long as the bench lasts: "
-            "choose a lower --rate"
-        )
-    if run.client_processor_s > _BUSY_SHARE * run.seconds:
-        yield "the bench itself was busy all the time, so the cluster may be faster than this"
-    for mark in run.leaders:
-        yield f"{mark.label} after {mark.at_s:.1f} s"
 
 
 def _comparison_tables(found: Sequence[RunDifference], others: Sequence[str]) -> Iterator[Table | Text | str]:
@@ -226,16 +186,16 @@ def run(
     with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
     exits with 130.
     """
-    chosen = [_resized(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
+    chosen = [resized(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
     if WALLET.name in loads:
-        chosen += _over_http(settings, _resized(WALLET, batch, payers), gateway)
+        chosen += _over_http(settings, resized(WALLET, batch, payers), gateway)
     elif gateway is not None:
         raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
     for load in chosen:
         if rate is not None and rate < load.batch:
             raise click.UsageError(f"--rate {rate:g}: {load.name} sends {load.batch:,} transfers a call; lower --batch")
     if out is not None:
-        _check_out(out)
+        check_writable(out)
     place = LoadTarget(settings.addresses(), settings.certificate(), settings.deadline_s)
     paying_s = seconds * sum(not load.is_reading for load in chosen)
     extra = len(SHAPE_ACCOUNTS) if any(load.has_merchants for load in chosen) else 0
@@ -257,7 +217,7 @@ def run(
     code = settings.mark_done(_leftover_message(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
     emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: _result_tables(result))
     if out is not None:
-        _write(out, result)
+        write_result(out, result)
     say(_leftover_message(result))
     return code
 
@@ -272,7 +232,7 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
     A difference counts as noise if the variation within the two runs explains it. A machine's speed also varies between
     runs. So before you believe a small difference, run the first benchmark twice and compare those two results.
     """
-    old, new = _read(before), _read(after)
+    old, new = read_result(before), read_result(after)
     found, others = list(differences(old, new)), list(other_settings(old, new))
     value = {
         "differences": [{**msgspec.to_builtins(one), "is_real": one.is_real} for one in found],
@@ -280,13 +240,6 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
     }
     emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(found, others))
     return ExitCode.OK
-
-
-def _resized(load: Load, batch: int | None, payers: int | None) -> Load:
-    """Return the load with the requested batch size and number of payers, where those apply to it."""
-    if load is LOADS["single"]:
-        return load
-    return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
 
 
 def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
@@ -307,14 +260,6 @@ def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Loa
         raise click.UsageError(f"--gateway {given}: the load needs {lacks}")
     say(f"The load over HTTP is skipped. It needs {lacks}.")
     return []
-
-
-def _check_out(out: Path) -> None:
-    """Raise ConfigError if the result file cannot be written, so that this is known before the benchmark runs."""
-    if out.suffix != ".json":
-        raise ConfigError(f"--out {out}: expected a name that ends in .json; the picture goes beside it")
-    if not os.access(out.parent, os.W_OK):
-        raise ConfigError(f"{out.parent} is not a writable folder: name another with --out")
 
 
 async def _status(place: LoadTarget) -> NodeStatus:
@@ -348,28 +293,3 @@ async def _run(made: Bench) -> BenchResult:
 def _leftover_message(result: BenchResult) -> str:
     balances = "their balances are zero" if result.is_settled else "not all are at zero, and the next bench tries again"
     return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the ledger; {balances}."
-
-
-def _write(out: Path, result: BenchResult) -> None:
-    rows = [
-        LatencyRow(
-            f"{run.title}: {run.done_per_s:,.0f}/s", run.slice_s, [part.latencies for part in run.slices], run.leaders
-        )
-        for run in result.runs
-    ]
-    title = f"raftpay bench: {result.cluster_id}, {result.members} nodes"
-    try:
-        out.write_bytes(msgspec.json.encode(result) + b"\n")
-        out.with_suffix(".svg").write_text(render_latencies(rows, title=title), encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"{error.filename or out} could not be written: {error.strerror}") from error
-
-
-def _read(path: Path) -> BenchResult:
-    try:
-        found = msgspec.json.decode(path.read_bytes(), type=BenchResult)
-    except (OSError, msgspec.MsgspecError) as error:
-        raise ConfigError(f"{path} has no result of `raftpay bench --out`: {error}") from error
-    if found.format_version != FORMAT_VERSION:
-        raise ConfigError(f"{path} has format {found.format_version}, this release reads {FORMAT_VERSION}")
-    return found

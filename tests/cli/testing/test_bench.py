@@ -17,8 +17,8 @@ from raftpay import AccountsQuery, AsyncClient, Client, OperatorAction
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.testing.bench import _remarks
 from raftpay_lab.bench.accounts import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS, open_accounts
+from raftpay_lab.bench.remarks import remarks_on
 from raftpay_lab.bench.results import TimeSlice
 from raftpay_lab.bench.wallet import NativeBackend, Visit
 from raftpay_lab.drills.load import WARM_UP_S
@@ -213,6 +213,6 @@ def test_what_cannot_be_done_is_said_before_anything_is_sent(words: list[str], s
 def test_a_missed_rate_is_not_blamed_on_the_rate_if_the_cluster_was_silent(silent: int, said: str) -> None:
     (run,) = measured(per_s=40).runs
 
-    (remark,) = _remarks(replace(run, wanted_per_s=50, done_per_s=40, slices=run.slices + [TimeSlice()] * silent))
+    (remark,) = remarks_on(replace(run, wanted_per_s=50, done_per_s=40, slices=run.slices + [TimeSlice()] * silent))
 
     assert said in remark
