@@ -97,7 +97,6 @@ def extremes_of(texts: Sequence[str], rows: slice) -> tuple[bytes, bytes]:
 Numbers = NDArray[Any]
 Ints = NDArray[np.int64]
 
-DIGEST_BYTES: Final = 32
 _PART: Final = struct.Struct("<QQ")
 _HEAD: Final = struct.Struct("<IQQ")
 

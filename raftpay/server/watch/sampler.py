@@ -149,10 +149,6 @@ class Sampler:
         first = bisect_right(self._samples, after_s, key=lambda sample: sample.time_s)
         return Samples(self._epoch_s + time.monotonic(), self._machine, list(islice(self._samples, first, None)))
 
-    @property
-    def latest(self) -> Sample | None:
-        return self._samples[-1] if self._samples else None
-
     # ---- on the loop ------------------------------------------------------------------------------------------------
 
     def _second_ended(self) -> None:
