@@ -32,7 +32,7 @@ class AsyncClient(AdminMethods, ReadMethods, ReportMethods, WriteMethods):
         zone in turn, and to others only if those fail.
     read: the default for queries: "linearizable", "local", or the age in seconds that an answer may have.
     lineage: `status().epoch.lineage` as an earlier run of your program saw it. Writes then raise BooksRestored if
-        payments may have been lost since. By default that holds only from the client's first call on.
+        payments may have been lost since. By default that holds only from the client's first answer on.
     repeats: True for a client that sends its transfers and transactions again after a loss. A refusal then does not
         spend the id, so send the same id again later. `outcome.sentence` and `raise_for_refusal` say so, but
         `outcome.result.sentence` is written for ordinary requests. Such writes are rejected unless a loss is open.

@@ -10,15 +10,28 @@ Each connection begins with a greeting, a handshake in which the node says which
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
+from msgspec.structs import replace
+
 from raftpay.client.live_ledger import KnownLedger, undecided_reason
+from raftpay.client.retries import leaves_no_trace
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
 from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState
-from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
+from raftpay.wire.rpc import (
+    MESSAGE_ID_MAX,
+    Params,
+    RpcDecoder,
+    RpcError,
+    RpcRequest,
+    RpcResponse,
+    decode_value,
+    encode_request,
+)
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
 
@@ -40,10 +53,14 @@ _ELECTION_LOOK_S: Final = 0.1
 # A node that has answered nothing but handshakes for this many times `silence_s_max` is sent no more of them.
 _PINGED_SILENCES_MAX: Final = 4
 _GREET: Final = Operations.greet.name
+# Replaces the error `restored` for a client that has nothing to miss, so that the request is sent again.
+_MOVING: Final = RpcError("unavailable", "nothing was written: the client is moving to the cluster that has taken over")
 
 # The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
 ReplyOrError = RpcResponse | ConnectionError
 OnReply = Callable[[ReplyOrError], None]
+# Is told of a request that is sent, with its method and its callback. Returns the callback to use instead.
+Track = Callable[["Connection", str, OnReply], OnReply]
 
 
 class TokenRefusedError(ConnectionError):
@@ -79,10 +96,11 @@ class SilenceTimeouts:
 class Connection(asyncio.Protocol):
     """One TCP connection to a node. ConnectionPool creates it, and it may be used only from its event loop."""
 
-    def __init__(self, address: str, timeouts: SilenceTimeouts) -> None:
+    def __init__(self, address: str, timeouts: SilenceTimeouts, track: Track) -> None:
         self.address: Final = address
         self._loop = asyncio.get_running_loop()
         self._timeouts = timeouts
+        self._track = track
         self._decoder = RpcDecoder(ANSWER_BYTES_MAX)
         # `connection_made` sets the transport before any other method is called.
         self._transport: asyncio.Transport
@@ -107,12 +125,20 @@ class Connection(asyncio.Protocol):
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(
-        self, method: str, params: Params, on_reply: OnReply, wait_s: float = 0.0, *, coalesces: bool = False
+        self,
+        method: str,
+        params: Params,
+        on_reply: OnReply,
+        wait_s: float = 0.0,
+        *,
+        coalesces: bool = False,
+        is_internal: bool = False,
     ) -> int:
         """Send a request and return its message id. `on_reply` is later called with the response or the error.
 
         `wait_s` is how long the node may delay the response to a long poll. With `coalesces`, the requests of one loop
-        iteration are written to the socket together. Raises ConnectionError if nothing was sent.
+        iteration are written to the socket together. `is_internal` says that the program never sees the response.
+        Raises ConnectionError if nothing was sent.
         """
         if not self.is_open:
             raise ConnectionError("the connection is closed")
@@ -122,6 +148,8 @@ class Connection(asyncio.Protocol):
         data = encode_request(self._last_id, method, params)
         if method == _GREET:
             self._greeting_id = self._last_id
+        elif not is_internal:
+            on_reply = self._track(self, method, on_reply)
         if wait_s:
             self._held[self._last_id] = self._loop.call_later(wait_s, self._fall_due, self._last_id)
         else:
@@ -156,7 +184,9 @@ class Connection(asyncio.Protocol):
         self._expect()
         del self._held[number]
 
-    def ask(self, method: str, params: Params, wait_s: float = 0.0) -> asyncio.Future[ReplyOrError]:
+    def ask(
+        self, method: str, params: Params, wait_s: float = 0.0, *, is_internal: bool = False
+    ) -> asyncio.Future[ReplyOrError]:
         """Send a request like `request`, but return a future for its result instead of taking a callback."""
         future: asyncio.Future[ReplyOrError] = self._loop.create_future()
 
@@ -165,7 +195,7 @@ class Connection(asyncio.Protocol):
             if not future.done():
                 future.set_result(reply)
 
-        self.request(method, params, on_reply, wait_s)
+        self.request(method, params, on_reply, wait_s, is_internal=is_internal)
         return future
 
     def tell(self, operation: Operation[RequestType, Any], request: RequestType) -> None:
@@ -190,7 +220,7 @@ class Connection(asyncio.Protocol):
         Raises TokenRefusedError if the node refuses the client's token, and ConnectionError or ProtocolError otherwise.
         """
         try:
-            reply = await self.ask(operation.name, request)
+            reply = await self.ask(operation.name, request, is_internal=True)
             if isinstance(reply, ConnectionError):
                 raise reply
             if reply.error is not None:
@@ -293,6 +323,8 @@ class ConnectionPool:
         self._overdue: dict[str, OSError] = {}
         # What the client knows about its ledger. Until it has met an open ledger, each request needs a new handshake.
         self.known: Final = known
+        # How many of `known.requests` may still get a reply. After a fork, those of the parent never do.
+        self._awaited: Counter[int] = Counter()
         self.is_closed = False
         # Called after each handshake, so that the router can follow changes of membership.
         self.on_greeting: Callable[[], None] = lambda: None
@@ -500,18 +532,20 @@ class ConnectionPool:
         return connection
 
     async def _open_connection(self, address: str, tls: OutgoingTls | None) -> Connection:
-        return await dial(lambda: Connection(address, self._timeouts), address, tls=tls)
+        return await dial(lambda: Connection(address, self._timeouts, self._track), address, tls=tls)
 
     async def _greet(self, connection: Connection) -> None:
         """Tell the node which ledger the client uses, in a handshake. Even a standby is told: it may take over."""
         announced = self.known.lineage
         epoch = await connection.greet(announced)
         self._meet(connection)
-        if announced != self.known.lineage:
-            # The client has meanwhile learned its lineage from another node, so tell this node too.
-            await connection.greet(self.known.lineage)
-        elif not self._is_suspect(epoch):
+        if announced == self.known.lineage and not self._is_suspect(epoch):
             self._learn_lineage(connection)
+            return
+        while announced != self.known.lineage:
+            # The client has meanwhile learned its lineage from another node, so tell this node too.
+            announced = self.known.lineage
+            await connection.greet(announced)
 
     def _learn_lineage(self, connection: Connection) -> None:
         # A node that knows of a successor takes no payment, although its epoch stays open until its last entry.
@@ -523,6 +557,52 @@ class ConnectionPool:
             for other in self._open.values():
                 if other is not connection:
                     other.tell(Operations.greet, Greeting(self.known.lineage))
+
+    def _track(self, connection: Connection, method: str, on_reply: OnReply) -> OnReply:
+        """Count a request while the client's ledger is tentative, and reconsider that choice if it gets `restored`."""
+        known = self.known
+        if not known.is_tentative:
+            return on_reply
+        announced = known.lineage
+        asked = connection.epoch.lineage
+        known.requests[asked] += 1
+        self._awaited[asked] += 1
+
+        def reconsider(refusal: RpcResponse) -> None:
+            goes_on = announced != known.lineage or self._follow_successor(connection.epoch)
+            on_reply(replace(refusal, error=_MOVING) if goes_on else refusal)
+
+        def take(reply: ReplyOrError) -> None:
+            self._awaited[asked] -= 1
+            error = reply.error if isinstance(reply, RpcResponse) else None
+            is_success = isinstance(reply, RpcResponse) and error is None
+            if not is_success and leaves_no_trace(method, error):
+                known.requests[asked] -= 1
+            elif asked == known.lineage:
+                known.confirm()
+            if isinstance(reply, RpcResponse) and error is not None and error.code == "restored":
+                # The node may have been a standby at its last handshake.
+                self._greet_again(connection.address).add_done_callback(lambda _: reconsider(reply))
+            else:
+                on_reply(reply)
+
+        return take
+
+    def _follow_successor(self, node: Welcome) -> bool:
+        """Move to this node's ledger if the client can miss nothing there. Return False if it never can move.
+
+        While a request is open at another ledger, the client stays where it is, because that request decides.
+        """
+        known = self.known
+        relied_on = set(known.requests - self._awaited)
+        if not known.is_successor(node) or relied_on - {node.lineage}:
+            known.confirm()
+            return False
+        if not any(count for lineage, count in self._awaited.items() if lineage != node.lineage):
+            known.choose(node)
+            for connection in self._open.values():
+                connection.tell(Operations.greet, Greeting(known.lineage))
+        return True
 
     def _meet(self, connection: Connection) -> None:
         self.known.roles = frozenset(connection.epoch.roles)

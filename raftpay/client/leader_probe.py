@@ -63,7 +63,7 @@ class LeaderProbe:
                 connection = await self._connections.connect(address)
                 if connection.peer == silent.peer:
                     return None
-                reply = await connection.ask(Operations.status.name, Request())
+                reply = await connection.ask(Operations.status.name, Request(), is_internal=True)
         except OSError:
             return None
         if not isinstance(reply, RpcResponse) or reply.error is not None:

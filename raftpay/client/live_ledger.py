@@ -6,11 +6,14 @@ server/lifecycle.py), which connection.py collects.
 2. Of the other clusters, the one with the best `LedgerState` is used. A test copy never replaces or outranks a cluster.
 3. A node's member list is trusted only if it contains the address at which the node was reached. Otherwise the node may
    be behind a tunnel, and the listed addresses may lead to another ledger.
-4. A client belongs to the first open ledger that it meets. Nodes refuse its writes after a later loss of payments.
+4. A client belongs to the first open ledger that it meets. Nodes refuse its writes after a later loss of payments. But
+   a replaced cluster may still call itself live. So until a ledger has answered the client, or may have taken one of
+   its writes, the choice is tentative: the client has nothing to miss, and may go on at a successor.
 5. A client uses a test copy (`restore --copy`) only if all the client's addresses belong to that copy.
 6. Before a client accepts a ledger that might be stale, it searches its other addresses for a better one.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
@@ -138,13 +141,33 @@ class KnownLedger:
         # `lineage` identifies the client's ledger. It is None until the client meets an open ledger, because only that
         # can acknowledge payments. `copy` is the lineage of the one test copy that the client may use, if any.
         self.lineage = self.copy = lineage
+        # The bootstrap id of the cluster whose handshake gave a tentative lineage, or 0 if there is no such lineage.
+        self._tentative_id = 0
+        # While the choice is tentative: how many requests are open or may have had an effect, by the lineage asked.
+        self.requests: Counter[int] = Counter()
         self.clusters = KnownClusters()
         # The roles that the latest handshake granted to the client. It is empty if the node did not say.
         self.roles: frozenset[str] = frozenset()
 
-    def meet(self, epoch: EpochInfo) -> None:
-        if self.lineage is None and epoch.is_open and not self.is_foreign_copy(epoch):
-            self.lineage = epoch.lineage
+    @property
+    def is_tentative(self) -> bool:
+        return self.lineage is None or self._tentative_id != 0
+
+    def meet(self, node: Welcome) -> None:
+        if self.lineage is None and node.is_open and not self.is_foreign_copy(node):
+            self.choose(node)
+
+    def choose(self, node: Welcome) -> None:
+        self.lineage = node.lineage
+        self._tentative_id = node.founding_id
+
+    def confirm(self) -> None:
+        self._tentative_id = 0
+
+    def is_successor(self, node: Welcome) -> bool:
+        """Return whether this node's ledger has replaced the one that the client has chosen tentatively."""
+        is_descendant = self._tentative_id != 0 and self._tentative_id in node.ancestors
+        return is_descendant and node.is_open and not node.is_copy and node.lineage != self.lineage
 
     def is_foreign_copy(self, epoch: EpochInfo) -> bool:
         return epoch.is_copy and epoch.lineage != self.copy

@@ -357,6 +357,14 @@ def is_final(error: RpcError) -> bool:
     return _MEANINGS.get(error.code, _UNKNOWN_CODE)[1] is _NextStep.NEVER and not _is_too_new(error)
 
 
+def leaves_no_trace(method: str, error: RpcError | None) -> bool:
+    """Return whether a failed attempt neither changed the ledger nor told anything of it. None means no reply."""
+    if error is None:
+        return method in OPERATIONS and OPERATIONS[method].kind is RetryKind.QUERY
+    is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
+    return error.code == "restored" or (not is_uncertain and then is not _NextStep.NEVER)
+
+
 def _is_too_new(error: RpcError) -> bool:
     """Return whether the error shows that the node's release is too old for the method or for one of its fields."""
     return error.code == "method_not_found" or (error.code == "invalid" and bool(_UNKNOWN_FIELD.search(error.message)))

@@ -73,7 +73,7 @@ class _Pool(ConnectionPool):
         self._ledger = ledger
 
     async def _open_connection(self, address: str, tls: OutgoingTls | None) -> Connection:
-        connection = Connection(address, self._timeouts)
+        connection = Connection(address, self._timeouts, self._track)
         connection.connection_made(_Transport(self._ledger, connection))
         return connection
 

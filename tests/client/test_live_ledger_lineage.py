@@ -1,13 +1,30 @@
 """Which ledger a client knows: that of the first cluster that can have told it of a payment."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 
 import pytest
+from msgspec.structs import replace
 
 from raftpay.client import AsyncClient, OutcomeUnknown
-from raftpay.ledger import Transfer
-from raftpay.protocol import EpochInfo
-from tests.client.peer import answer_with, peers, refuse
+from raftpay.errors import BooksRestored
+from raftpay.ledger import Account, Transfer
+from raftpay.protocol import EpochInfo, Welcome
+from tests.client.clock import run_unhurried
+from tests.client.peer import (
+    Action,
+    Arrival,
+    Peer,
+    answer,
+    answer_with,
+    hang_up_after,
+    hang_up_before,
+    peers,
+    refuse,
+    stay_silent,
+    unknown_after,
+)
 
 LINEAGE = 5
 
@@ -74,3 +91,134 @@ def test_who_does_not_know_whether_he_paid_before_a_loss_is_told_to_go_on_with_a
                 await client.create_transfer(Transfer("t", "a", "b", 1))
 
     asyncio.run(scenario())
+
+
+# A follower of a site that has just woken still calls its ledger live, although another site has taken over.
+WOKEN = Welcome(standing="live", founding_id=1)
+SUCCESSOR = Welcome(2, lineage=LINEAGE, standing="live", founding_id=2, ancestors=(1,))
+PAYMENT = Transfer("t", "a", "b", 1)
+
+
+def with_sites(test: Callable[[Peer, Peer, AsyncClient], Awaitable[None]], lineage: int | None = None) -> None:
+    """The client asks the old site first, which refuses. The new one compares lineages, as a real node does."""
+
+    async def scenario() -> None:
+        async with peers(2) as (old, new), AsyncClient([old.address, new.address], lineage=lineage) as client:
+            old.epoch, new.epoch = WOKEN, SUCCESSOR
+            old.usual, new.usual = refuse("unavailable"), answer_unless_restored
+            client._router.leader = old.address
+            await test(old, new, client)
+
+    run_unhurried(scenario())
+
+
+def answer_unless_restored(arrival: Arrival) -> None:
+    if arrival.method == "lookup_transfers":
+        arrival.answer_with([None])
+    elif arrival.peer.greetings[-1] in (None, arrival.peer.epoch.lineage):
+        arrival.answer()
+    else:
+        arrival.refuse("restored")
+
+
+async def check_is_told(new: Peer, client: AsyncClient) -> None:
+    for _ in range(2):
+        with pytest.raises(BooksRestored):
+            await client.create_transfer(Transfer("later", "a", "b", 1))
+    assert "later" not in new.created
+
+
+@pytest.mark.parametrize("read_fate", [None, refuse("unavailable"), hang_up_before])
+def test_a_client_that_the_old_site_has_never_answered_goes_on_at_its_successor(read_fate: Action | None) -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        if read_fate is not None:
+            old.script.append(read_fate)
+            await client.lookup_transfers(["t"])
+
+        await asyncio.gather(client.create_transfer(PAYMENT), client.create_account(Account("a", "EUR")))
+
+        assert (new.greetings[0], sorted(new.created)) == (WOKEN.lineage, ["a", "t"])
+
+    with_sites(test)
+
+
+def test_it_also_goes_on_at_a_standby_that_is_promoted_after_the_handshake() -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        def promote(arrival: Arrival) -> None:
+            new.epoch = SUCCESSOR
+            answer_unless_restored(arrival)
+
+        new.epoch = replace(SUCCESSOR, is_open=False, lineage=0, standing="standby")
+        new.script.append(promote)
+
+        await client.create_transfer(PAYMENT)
+
+        assert (new.batches(), new.created) == ([["t"], ["t"]], ["t"])
+
+    with_sites(test)
+
+
+@pytest.mark.parametrize("has_paid", [False, True])
+def test_a_client_that_the_successor_has_answered_is_told_of_the_next_loss(has_paid: bool) -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        await (client.create_transfer(PAYMENT) if has_paid else client.lookup_transfers(["t"]))
+        new.epoch = Welcome(3, lineage=LINEAGE + 1, standing="live", founding_id=3, ancestors=(1, 2))
+
+        await check_is_told(new, client)
+
+    with_sites(test)
+
+
+def test_a_client_that_has_read_from_the_old_site_is_told_of_the_loss() -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        old.script.append(answer_with([None]))
+        await client.lookup_transfers(["t"])
+
+        await check_is_told(new, client)
+
+    with_sites(test)
+
+
+@pytest.mark.parametrize("fate", [hang_up_after, unknown_after])
+def test_a_client_whose_write_may_have_happened_at_the_old_site_is_told_of_the_loss(fate: Action) -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        old.script.append(fate)
+        with pytest.raises(OutcomeUnknown, match="restored"):
+            await client.create_transfer(PAYMENT)
+
+        await check_is_told(new, client)
+
+    with_sites(test)
+
+
+@pytest.mark.parametrize("is_made", [False, True])
+def test_a_write_that_is_open_at_the_old_site_decides_whether_the_next_goes_on(is_made: bool) -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        old.script.append(stay_silent)
+        first = asyncio.create_task(client.create_account(Account("a", "EUR")))
+        await old.wait_for_requests(1)
+        second = asyncio.create_task(client.create_transfer(PAYMENT))
+        await new.wait_until(lambda: len(new.batches()) >= 2)
+        assert new.created == []
+
+        (answer if is_made else refuse("unavailable"))(old.arrivals[0])
+
+        await first
+        with pytest.raises(BooksRestored) if is_made else nullcontext():
+            await second
+        assert sorted(new.created) == ([] if is_made else ["a", "t"])
+
+    with_sites(test)
+
+
+def test_a_client_that_was_given_the_old_lineage_is_told_of_the_loss() -> None:
+    with_sites(lambda _old, new, client: check_is_told(new, client), lineage=WOKEN.lineage)
+
+
+def test_a_client_does_not_go_on_in_an_unrelated_ledger() -> None:
+    async def test(old: Peer, new: Peer, client: AsyncClient) -> None:
+        new.epoch = replace(SUCCESSOR, ancestors=(7,))
+
+        await check_is_told(new, client)
+
+    with_sites(test)
