@@ -528,7 +528,8 @@ def test_the_same_payments_exported_again_with_new_ids_are_asked_about_for_some_
 
 def test_a_reservation_that_expired_is_not_called_paid(office: Office) -> None:
     header = "debit_account,credit_account,amount,currency,pending,timeout_s\n"
-    reserved = office.pay(header + "firm,ann,7,EUR,true,1\n")
+    # The ledger's time runs with the real clock, and the renewed reservation must outlast the test.
+    reserved = office.pay(header + "firm,ann,7,EUR,true,3600\n")
     office.node.ahead_ns = DAY_NS
 
     assert (reserved, office.pay()) == (0, 1)

@@ -31,6 +31,7 @@ from raftpay.raft.options import RaftOptions
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls
+from tests.client.clock import run_unhurried
 
 DEADLINE_S = 10
 
@@ -248,11 +249,13 @@ def with_silent_peer(test: Callable[[Peer, Streams], Awaitable[None]]) -> None:
             await peer.transport.stop()
             listener.close()
 
-    asyncio.run(run())
+    run_unhurried(run())
 
 
-def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it() -> None:
+def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other side reads nothing until all is sent, as if the link were slow."""
+    # The kernel would end the connection if this process stood still for that long.
+    monkeypatch.setattr("raftpay.wire.sockets.UNACKNOWLEDGED_MS_MAX", 0)
 
     async def test(peer: Peer, streams: Streams) -> None:
         reader, writer = await streams.get()
@@ -266,7 +269,9 @@ def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it() -> None:
 
         decoder, received = FrameDecoder(21 << 20), list[Message]()
         while len(received) < 2:
-            received += map(decode, decoder.feed(await reader.read(1 << 20)))
+            data = await reader.read(1 << 20)
+            assert data, "closed before both messages came"
+            received += map(decode, decoder.feed(data))
         assert received == [heartbeat, entries]
         writer.close()
         await writer.wait_closed()
@@ -277,7 +282,7 @@ def test_a_heartbeat_does_not_wait_for_the_megabytes_before_it() -> None:
 def test_a_dial_without_an_answer_is_begun_anew_when_the_peer_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """What was dialled into a broken network may hang for seconds after it works again."""
     monkeypatch.setattr(transport, "HELLO_TIMEOUT_S", 1000.0)
-    monkeypatch.setattr(transport, "STALE_DIAL_S", 0.0)
+    monkeypatch.setattr(transport, "STALE_DIAL_S", -1.0)
 
     async def test(peer: Peer, streams: Streams) -> None:
         _, unanswered = await streams.get()
