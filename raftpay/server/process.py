@@ -12,12 +12,9 @@ import dataclasses
 import gc
 import logging
 import os
-import platform
 import select
 import signal
 import socket
-import struct
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -99,11 +96,6 @@ _M_TRIM_THRESHOLD: Final = -1
 _KEPT_BYTES: Final = 64 << 20
 # The mallopt(3) parameter for the number of arenas. With one arena, a thread can reuse memory that another has freed.
 _M_ARENA_MAX: Final = -8
-# The number of the system call sched_setattr(2) on 64-bit Linux, the first version of its argument, and the shortest
-# time slice that it grants.
-_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}
-_SCHED_ATTR: Final = struct.Struct("=IIQiIQQQ")
-TIME_SLICE_NS: Final = 100_000
 
 # A callback that runs on the event loop once the node has started.
 OnStart = Callable[[Node], None] | None
@@ -185,7 +177,6 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     gc.freeze()
     gc.set_threshold(50_000, 50, 1_000)
     tune_allocator()
-    shorten_time_slice()
     config = _within_file_limit(config)
     while not stop.done():
         await _run_once(config, name, on_start, hung_up, stop=stop, broken=broken)
@@ -289,22 +280,6 @@ def tune_allocator() -> None:
         mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
         mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
         mallopt(_M_ARENA_MAX, 1)
-
-
-def shorten_time_slice() -> None:
-    """Ask Linux to run this thread, and those that it starts, as soon as they wake up, even if the cores are busy.
-
-    A payment wakes about ten threads in turn, and each could wait for the rest of another program's time slice. Since
-    Linux 6.12, a thread with a shorter slice goes first, without getting more of the processor.
-    Older kernels ignore the request.
-    """
-    number = _SCHED_SETATTR.get(platform.machine()) if sys.platform == "linux" and sys.maxsize > 2**32 else None
-    # Keep any policy and niceness that the operator has chosen. If the call is refused, the node works all the same.
-    with contextlib.suppress(OSError, AttributeError):
-        if number is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
-            niceness = os.getpriority(os.PRIO_PROCESS, 0)
-            settings = _SCHED_ATTR.pack(_SCHED_ATTR.size, os.SCHED_OTHER, 0, niceness, 0, TIME_SLICE_NS, 0, 0)
-            ctypes.CDLL(None).syscall(ctypes.c_long(number), ctypes.c_long(0), settings, ctypes.c_long(0))
 
 
 def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) -> "asyncio.Future[None]":

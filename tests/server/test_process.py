@@ -1,16 +1,13 @@
 """What stops a node's process, and what does not."""
 
 import asyncio
-import os
-import re
 import resource
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from raftpay.server.process import TIME_SLICE_NS, _note_bug, extended_start, notify_systemd_started, shorten_time_slice
+from raftpay.server.process import _note_bug, extended_start, notify_systemd_started
 from raftpay.wire.limits import raise_file_limit
 from tests.server.cluster import run_scenario, until
 
@@ -83,21 +80,3 @@ def test_systemd_is_asked_for_more_time_while_a_start_goes_on(tmp_path, monkeypa
             assert heard == [b"EXTEND_TIMEOUT_USEC=1000000"] * 2
 
         run_scenario(scenario)
-
-
-def test_a_short_time_slice_is_asked_for_without_changing_the_niceness():
-    def in_thread():
-        os.setpriority(os.PRIO_PROCESS, 0, niceness := min(19, os.getpriority(os.PRIO_PROCESS, 0) + 1))
-        shorten_time_slice()
-        assert os.getpriority(os.PRIO_PROCESS, 0) == niceness
-        return Path("/proc/thread-self/sched").read_text().split()
-
-    sched, release = Path("/proc/thread-self/sched"), [*map(int, re.findall(r"\d+", os.uname().release)[:2])]
-    if not sched.exists() or release < [6, 12] or "se.slice" not in sched.read_text():
-        pytest.skip("only Linux 6.12 and later lets a thread choose its time slice, and not all of those show it")
-    if os.sched_getscheduler(0) != os.SCHED_OTHER or os.uname().machine not in ("x86_64", "aarch64"):
-        pytest.skip("the time slice is left alone under this scheduling policy, or on this processor")
-    with ThreadPoolExecutor(1) as thread:
-        words = thread.submit(in_thread).result()
-
-    assert int(words[words.index("se.slice") + 2]) == TIME_SLICE_NS
