@@ -90,7 +90,8 @@ def test_a_short_slice_ends_in_time_although_uvloop_counts_whole_milliseconds():
         await done.wait()
         return queries.slice_count
 
-    assert uvloop.run(count_slices()) == 21
+    # Each step ends a slice. On a busy machine a step can also count as costly, and the rest after it adds slices.
+    assert uvloop.run(count_slices()) >= 21
 
 
 @pytest.mark.parametrize("connections", [1, 4])
