@@ -6,6 +6,7 @@ leader, decodes and applies what is in the log. This module uses no sockets, clo
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -122,6 +123,8 @@ class LedgerStateMachine:
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
         # The entry that is being prepared: its index, its command, and the remaining work.
         self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
+        # The payload and the command of `decode_ahead`, until the next entry is decoded.
+        self._ahead: tuple[bytes, Command | TransferCommand] | None = None
 
     def join(self, host: MachineHost) -> None:
         self._host = host
@@ -137,6 +140,11 @@ class LedgerStateMachine:
         """Return the term in which the source cluster of this restore or standby made its backup synchronous, or 0."""
         origin = self.epoch.origin
         return 0 if origin is None else synchronous_term(self._ledger.settings, origin.number)
+
+    def decode_ahead(self, payload: bytes) -> None:
+        """Decode a command that is not committed yet. The result is used only if the next entry has the same bytes."""
+        with suppress(ValueError, RecursionError):  # `_decode` reports these, if the entry is ever committed.
+            self._ahead = payload, read_command(payload)
 
     def prepare(self, index: int, payload: bytes) -> bool:
         """Do the next piece of the disk reads that an entry needs. Return True once `apply` can run without reading.
@@ -193,6 +201,9 @@ class LedgerStateMachine:
                 f"log entry {index}: the command has {found}, this release knows versions {COMMAND_VERSION_MIN} to "
                 f"{COMMAND_VERSION}; the node stops rather than skip it. Run the release that wrote it on this node"
             )
+        ahead, self._ahead = self._ahead, None
+        if ahead is not None and ahead[0] == payload:
+            return ahead[1]
         try:
             return read_command(payload)
         except (ValueError, RecursionError) as error:

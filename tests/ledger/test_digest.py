@@ -1,5 +1,7 @@
 """The state digest: the same for the same past however it was asked for, another for each kind of difference."""
 
+from collections.abc import Callable
+
 import pytest
 
 from raftpay.ledger import (
@@ -114,6 +116,36 @@ def test_the_digest_does_not_depend_on_when_it_was_asked_for() -> None:
             ledger.apply(Command(10**5 * (number + 1), [CreateTransfers(events)]))
 
     assert asked_often.state_digest() == asked_once.state_digest()
+
+
+@pytest.mark.parametrize(
+    "observe",
+    [Ledger.state_digest, Ledger.sample, lambda ledger: b"".join(ledger.snapshot().chunks())],
+    ids=["digest", "sample", "snapshot"],
+)
+def test_nothing_shows_when_a_closed_block_was_hashed(observe: Callable[[Ledger], object]) -> None:
+    prompt, late = (Ledger(sizes=WindowSizes(block_entries=2)) for _ in range(2))
+    requests = [CreateAccounts(ACCOUNTS), CreateTransfers(HELD)]
+    requests += [CreateTransfers([Transfer(f"{name}{n}", "a", "b", 1) for n in range(2)]) for name in "tu"]
+    requests.append(transfer("post", "", "", None, flags=POST, target_id="held"))
+
+    for number, request in enumerate(requests, start=1):
+        for ledger in (prompt, late):
+            ledger.apply(Command(100 * number, [request]))
+        prompt.finish_hashing()
+
+    assert (prompt.has_deferred_hashing, late.has_deferred_hashing) == (False, True)
+    assert observe(late) == observe(prompt)
+
+
+def test_a_block_with_much_metadata_is_hashed_by_the_command_that_fills_it() -> None:
+    metadata = {"note": "x" * 200, "memo": "y" * 200}
+    events = [Transfer(f"t{number}", "a", "b", 1, metadata=metadata) for number in range(BLOCK_ENTRIES)]
+
+    ledger = after(CreateTransfers(events))
+
+    assert ledger.transfer_count > BLOCK_ENTRIES
+    assert not ledger.has_deferred_hashing
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,35 @@ def test_apply_gives_the_results_of_each_request_in_order() -> None:
     ]
 
 
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize("proposed_amount", [100, 101], ids=["committed", "replaced by another leader"])
+def test_the_committed_entry_is_applied_whatever_was_decoded_ahead(proposed_amount: int, is_prepared: bool) -> None:
+    def paying(amount: int) -> bytes:
+        return build_command(20, [check_create_transfers(packed([Transfer("t1", "alice", "bob", amount)]))])
+
+    machine = LedgerStateMachine(ledger := Ledger())
+    machine.apply(1, build_command(10, [check_create_accounts(packed(ACCOUNTS))]))
+
+    machine.decode_ahead(paying(proposed_amount))
+    while is_prepared and not machine.prepare(2, paying(100)):
+        continue
+    machine.apply(2, paying(100))
+
+    assert [record.amount for record in ledger.lookup_transfers(["t1"])] == [100]
+
+
+@pytest.mark.parametrize(
+    ("payload", "error"), [(b"\x07\x92\x01\x90", FormatVersionError), (b"\x06\xc1", CorruptionError)]
+)
+def test_a_bad_command_that_was_decoded_ahead_fails_only_when_it_is_applied(payload: bytes, error: type) -> None:
+    machine = LedgerStateMachine(Ledger())
+
+    machine.decode_ahead(payload)
+
+    with pytest.raises(error, match="log entry 7"):
+        machine.apply(7, payload)
+
+
 def test_apply_on_two_nodes_gives_equal_ledgers() -> None:
     ledgers = [Ledger(), Ledger()]
     payloads = [

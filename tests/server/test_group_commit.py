@@ -185,6 +185,26 @@ def test_a_full_batch_is_accepted_and_one_event_more_is_not(run_cluster: RunClus
     run_scenario(scenario)
 
 
+def test_a_leader_hashes_full_batches_after_their_replies_and_agrees_with_its_followers(
+    run_cluster: RunCluster,
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(SLOW) as cluster:
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+            ledgers = [node.replica.ledger for node in cluster.nodes.values()]
+
+            for name in "tuv":
+                await client.result(client.send_transfers(*(payment(f"{name}{i}") for i in range(BATCH_EVENTS_MAX))))
+                await until(lambda: not leader.replica.ledger.has_deferred_hashing)
+
+            await until(lambda: all(ledger.transfer_count == 3 * BATCH_EVENTS_MAX for ledger in ledgers))
+            assert len({ledger.state_digest() for ledger in ledgers}) == 1
+
+    run_scenario(scenario)
+
+
 def test_a_request_that_has_outgrown_a_log_entry_is_refused(run_cluster: RunCluster) -> None:
     """A replay is encoded again for the log, with the default fields that its sender may have left out."""
 

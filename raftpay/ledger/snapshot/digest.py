@@ -37,6 +37,8 @@ _HASHED_COLUMNS: Final = (5, 4, 0, 1, 2, 3)
 # One partial digest (`sample`) covers this many accounts and this many holds, which takes about a millisecond.
 _SAMPLED_ACCOUNTS: Final = 16_384
 _SAMPLED_PENDINGS: Final = 262_144
+# A block with more metadata than this is hashed as it is closed, so that the command that filled it bears the cost.
+_DEFERRED_METADATA_BYTES_MAX: Final = 1 << 20
 # The columns are hashed in this order: by the version that added them, and text columns first within a version.
 _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
 
@@ -77,10 +79,12 @@ class StateHasher:
     def __init__(self, tables: LedgerTables, state: HasherState) -> None:
         self._tables = tables
         self._accounts, self._folded, self._history = state.accounts, state.folded, state.history
+        # The newest closed block, while `_history` does not cover it. A closed block never changes.
+        self.deferred: RowBlock | None = None
 
     @property
     def state(self) -> HasherState:
-        return HasherState(self._accounts, self._folded, self._history)
+        return HasherState(self._accounts, self._folded, self.history())
 
     def fold_accounts(self) -> None:
         """Add every full block of new accounts to the running hash. Call only between commands, after any rollback."""
@@ -90,14 +94,24 @@ class StateHasher:
             self._folded = end
 
     def fold_block(self, block: RowBlock) -> None:
-        """Add a block of rows that has just been closed to the running hash."""
+        """Add a block of rows that has just been closed to the running hash. The work may be left to `history`."""
+        history = self.history()
         if self._tables.v4_start is None:
-            self._history = _folded(self._history, _pack_block(block))
-        else:
+            self._history = _folded(history, _pack_block(block))
+            return
+        self.deferred = block
+        if block.metadata_bytes > _DEFERRED_METADATA_BYTES_MAX:
+            self.history()
+
+    def history(self) -> bytes:
+        """Return the running hash of all closed blocks."""
+        if self.deferred is not None:
             # Since command version 4 the hash is SHA-256, which processor instructions make twice as fast as BLAKE2.
             digest = sha256(self._history)
-            digest.update(_pack_block(block))
+            digest.update(_pack_block(self.deferred))
             self._history = digest.digest()
+            self.deferred = None
+        return self._history
 
     def sample(self, turn: int) -> int:
         """Return a positive 63-bit digest of the running hashes and of one part of the mutable state.
@@ -106,7 +120,7 @@ class StateHasher:
         every part. Nodes compare these digests, so changing what they cover needs a new version of the peer protocol.
         """
         accounts, statuses = self._tables.accounts, self._statuses
-        digest = blake2b(self._history + self._accounts + self._packed_access(), digest_size=8)
+        digest = blake2b(self.history() + self._accounts + self._packed_access(), digest_size=8)
         part = _part(turn, len(accounts), _SAMPLED_ACCOUNTS)
         for column in (accounts.guards, accounts.limits, *accounts.balance_columns()):
             digest.update(pack_numbers(column[part]))
@@ -124,7 +138,7 @@ class StateHasher:
         self.fold_accounts()
         accounts, transfers = self._tables.accounts, self._tables.transfers
         copies = [
-            self._accounts + self._history + self._packed_access(),
+            self._accounts + self.history() + self._packed_access(),
             pack_numbers(array("Q", (len(accounts), len(transfers), transfers.failed_count))),
             self._pack_accounts(self._folded, len(accounts)),
             _pack_block(transfers.open),

@@ -13,7 +13,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from raftpay.config import ClusterConfig
+from raftpay.config import KIB, MIB, ClusterConfig
 from raftpay.errors import ClockError, DiskFullError, LeadershipLostError, NotLeaderError
 from raftpay.ledger import AuditEvent, CreateTransferResult, Results
 from raftpay.ledger.records import TransactionResults
@@ -38,6 +38,8 @@ VERSION_MIN: Final = CALLERS_VERSION
 ROUND_TRIP_STEP_US: Final = 10_000
 # With a synchronous backup at least this many commands may be in flight, because each waits for the backup target.
 _SYNCHRONOUS_IN_FLIGHT_MAX: Final = 4
+# A command of this size is decoded while the followers store it. For a larger one that would delay its sending.
+_DECODED_AHEAD_BYTES: Final = range(64 * KIB, 2 * MIB)
 
 
 class CommandProposer:
@@ -131,6 +133,8 @@ class CommandProposer:
             self.refuse(batch, error)
             return False
         self.in_flight[self._proposed_count] = batch
+        if len(self.in_flight) == 1 and len(command) in _DECODED_AHEAD_BYTES:
+            self._machine.decode_ahead(command)
         return True
 
     def propose_audit_events(
@@ -177,6 +181,9 @@ class CommandProposer:
         else:
             self.refuse(batch, error)
         self._on_finished(batch, error is None)
+        if self._ledger.has_deferred_hashing:
+            # Hash once the replies have left, while the clients prepare their next requests.
+            self._loop.call_soon(self._ledger.finish_hashing)
 
     def _distribute(self, batch: list[QueuedWrite], results: object) -> None:
         """Give each call the results of its own request."""
