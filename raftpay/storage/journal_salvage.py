@@ -190,7 +190,7 @@ class SalvagedJournal:
         else:
             # The end of the log is lost. The log of the current term's leader may replace it, as in replication.
             later = EntryId(max(index, self._synced_index), current_term)
-            witnesses = (before, later)
+            witnesses = (before, later) if before.log_index else (later,)
         return Gap(index, range(before.term, later.term + 1), () if before.term == later.term else witnesses)
 
     def _ends_before(self, index: int) -> bool:

@@ -107,6 +107,14 @@ def test_any_lost_segment_is_repaired() -> None:
         assert (repair(disk, log), entries(disk)) == (None, log), name
 
 
+def test_a_journal_without_any_intact_entry_is_repaired() -> None:
+    log = log_of(TERMS[:5])
+    disk = disk_with(log)
+    disk.lose(SEGMENT)
+
+    assert (repair(disk, log_of(TERMS)), entries(disk)) == (None, log)
+
+
 def test_an_entry_of_unknown_term_is_not_taken_from_another_log() -> None:
     disk = disk_with(log_of(TERMS))
     disk.flip_bit(SEGMENT, place(6) + 24)
