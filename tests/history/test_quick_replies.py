@@ -566,3 +566,64 @@ def check_reads(node, name, id_, time):
         assert reads_of(lambda query=query: node.quick.account_page(query, with_balances=False)) <= 22 + searches
     assert reads_of(lambda: node.quick.balance_at(name, time)) <= 2
     assert reads_of(lambda: node.quick.transfers([id_], "")) <= 2 + len(node.archive.index.runs)
+
+
+def test_a_long_search_for_the_end_of_a_hold_is_left_to_the_path_that_works_in_slices(node):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    node.apply(CreateTransfers([Transfer("early", "a", "b", 1, flags=PENDING)]))
+    for first in range(0, 18_000, 6000):
+        node.apply(CreateTransfers([Transfer(f"t{first + number}", "a", "b", 1) for number in range(6000)]))
+    node.apply(CreateTransfers([Transfer("late", "a", "b", 1, flags=PENDING)]))
+    node.apply(
+        CreateTransfers([Transfer(f"v{id_}", "", "", 1, flags=VOID, target_id=id_) for id_ in ("early", "late")])
+    )
+
+    assert encoded(node.quick.transfers(["late"], "")) == looked_up(node, ["late"])
+    assert node.quick.transfers(["early"], "") is None
+
+
+def test_an_account_has_no_row_before_its_first_whether_or_not_anything_is_sealed(node):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    opened = node.kept.time
+    node.apply(CreateTransfers([Transfer(f"t{number}", "a", "b", 1) for number in range(50)]))
+
+    for prepare in (lambda: None, node.seal):
+        prepare()
+        node.open_files()
+
+        assert encoded(node.quick.balance_at("a", opened)) == encoded(node.kept.balance_at("a", opened))
+
+
+def test_a_long_page_of_a_columnar_file_is_left_to_the_general_path(node):
+    node.archive.writes_row_major = False
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    node.apply(CreateTransfers([Transfer(f"t{number}", "a", "b", 1) for number in range(50)]))
+    node.seal()
+    node.open_files()
+
+    short, long = (node.quick.account_page(AccountQuery("a", limit=n), with_balances=False) for n in (100, 101))
+
+    assert encoded(short) == encoded(node.kept.account_transfers(AccountQuery("a")))
+    assert long is None
+
+
+@pytest.mark.parametrize(("refunds", "is_quick"), [(8, True), (9, False)])
+def test_an_old_payment_with_many_refunds_is_left_to_the_general_path(node, refunds, is_quick):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]))
+    back = [Transfer.refund(f"r{number}", "paid", 1) for number in range(refunds)]
+    others = [Transfer(f"t{number}", "a", "b", 1) for number in range(50)]
+    node.apply(CreateTransfers([Transfer("paid", "a", "b", 99), *back, *others]))
+    node.seal()
+    node.apply(CreateTransfers([]))
+    node.open_files()
+
+    assert encoded(node.ledger.lookup_transfers(["paid"])) == encoded(node.kept.lookup_transfers(["paid"]))
+    assert encoded(node.quick.transfers(["paid"], "")) == (looked_up(node, ["paid"]) if is_quick else encoded(None))
+
+
+def test_a_hold_whose_deadline_could_overflow_is_left_to_python(node):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]), step=2**62)
+    node.apply(CreateTransfers([Transfer("hold", "a", "b", 1, flags=PENDING, timeout_s=1)]))
+
+    assert node.kept.lookup_transfers(["hold"]) != [None]
+    assert node.quick.transfers(["hold"], "") is None

@@ -31,13 +31,26 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot import digest
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.tables.account_columns import LONG_ACCOUNTS, SparseColumn, index_ids, pack_numbers, reserve_ids
+from raftpay.ledger.tables.account_columns import (
+    LONG_ACCOUNTS,
+    SparseColumn,
+    index_ids,
+    new_interned_texts,
+    pack_numbers,
+    reserve_ids,
+    texts_between,
+)
 from raftpay.ledger.tables.accounts import Accounts, PackedAccounts
 from tests.ledger.random_cards import CardMaker
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 compiled_only = pytest.mark.skipif(not native.IS_COMPILED, reason="only compiled code has compact columns")
+
+
+@pytest.fixture(params=["compiled", "Python"])
+def both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native, "IS_COMPILED", native.IS_COMPILED and request.param == "compiled")
 
 
 def send(ledger: Ledger, *requests: Request) -> list[int]:
@@ -82,6 +95,7 @@ def test_every_view_keeps_its_values_and_knows_what_changed_whatever_commands_fo
     assert len({tuple(state) for state in states}) > 30
 
 
+@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
     ("change", "changed"),
     [
@@ -148,6 +162,7 @@ def test_a_replaced_state_is_freed_by_whoever_drops_it_and_not_by_the_garbage_co
         gc.enable()
 
 
+@pytest.mark.usefixtures("both_ways")
 def test_a_digest_is_that_of_its_first_slice_whatever_is_applied_between_slices(monkeypatch) -> None:
     ledger = ledger_of(100)
     expected = ledger.state_digest()
@@ -163,6 +178,7 @@ def test_a_digest_is_that_of_its_first_slice_whatever_is_applied_between_slices(
     assert run_slices(slices) == expected != ledger.state_digest()
 
 
+@pytest.mark.usefixtures("both_ways")
 def test_packed_accounts_are_appended_as_they_were() -> None:
     source, copy = ledger_of(300)._tables.accounts, Accounts()
 
@@ -189,6 +205,7 @@ def test_packed_accounts_are_appended_as_they_were() -> None:
         ({"created_at": bytes(15)}, "multiple of item size"),
     ],
 )
+@pytest.mark.usefixtures("both_ways")
 def test_packed_accounts_that_are_damaged_are_refused(damage: dict[str, object], complaint: str) -> None:
     source = ledger_of(2)._tables.accounts
 
@@ -293,3 +310,26 @@ def test_columns_grow_long_under_a_limit_that_leaves_no_room_to_move_them() -> N
 
     assert not any(results)
     assert ledger._tables.accounts.ids[LONG_ACCOUNTS - 1 :] == ["last", "next"]
+
+
+@pytest.mark.usefixtures("both_ways")
+def test_a_column_of_texts_with_few_values_is_a_list() -> None:
+    column = new_interned_texts()
+
+    column.extend(["EUR", "USD", "EUR"])
+
+    assert (column[:], column[-2], column.pop(), len(column)) == (["EUR", "USD", "EUR"], "USD", "EUR", 2)
+    with pytest.raises(IndexError):
+        column[-3]
+
+
+@pytest.mark.usefixtures("both_ways")
+def test_the_index_of_ids_raises_for_an_unknown_one() -> None:
+    with pytest.raises(KeyError, match="nobody"):
+        ledger_of(2).tables.accounts.rows["nobody"]
+
+
+def test_a_long_range_of_texts_is_copied_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.ledger.tables.account_columns._PIECE_ACCOUNTS", 4)
+
+    assert texts_between(ledger_of(20).tables.accounts.ids, 3, 14)[:] == [f"a{n}" for n in range(3, 14)]

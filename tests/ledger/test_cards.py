@@ -20,6 +20,7 @@ from raftpay.ledger import (
     CreateTransferResult,
     CreateTransfers,
     HoldsQuery,
+    SetSetting,
     Transaction,
     Transfer,
     days,
@@ -233,3 +234,21 @@ def test_a_reader_that_knows_only_holds_posts_and_voids_rebuilds_every_account(s
 
     assert any(id_.endswith(" 2") for id_ in mirror.ids)
     mirror.check(pair.real.state.list_accounts(AccountsQuery()))
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [(days.CLOSED_SETTING, b"07"), (days.OFFSET_SETTING, b"x"), (f"{days.PERIOD_SETTINGS}x", b"1")]
+)
+def test_a_setting_of_the_calendar_must_be_known_and_a_number(key, value):
+    bank = at_midnight()
+
+    assert apply_settings(bank, SetSetting(key, value)) == ["invalid"]
+    assert key not in bank.ledger.settings
+
+
+def test_an_account_is_not_closed_for_good_into_a_closed_one():
+    bank = SealingLedger(5)
+    bank.pay(Transfer("leave", "ann", "shop", 0, flags=F.PENDING | F.CLOSING_DEBIT))
+    bank.pay(Transfer("shut", "bank", "shop", 0, flags=F.PENDING | F.CLOSING_CREDIT))
+
+    assert bank.pay(on("leave", "final", F.POST_PENDING | F.FORCED)) == ["credit_account_already_closed"]

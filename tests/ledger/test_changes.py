@@ -153,3 +153,34 @@ def test_a_reader_begins_at_a_time(monkeypatch):
     for time in range(0, 2100, 30):
         assert read(ledger, f"@{time}") == [change for change in whole if change.time >= time], time
     assert page(ledger, "@1900").items, "without reading all that is before it"
+
+
+@pytest.mark.parametrize("version", [OLD, NEW])
+def test_a_token_sees_nothing_of_other_accounts_and_no_link_to_their_events(version):
+    ledger, linked = Ledger(), int(TransferFlag.LINKED)
+    opened = [Account("shop:1", "EUR", flags=linked), Account("a", "EUR", flags=linked), Account("b", "EUR")]
+    chain = [Transfer("seen", "a", "shop:1", 1, flags=linked), Transfer("hidden", "a", "b", 1)]
+    freezes = [AuditEvent("eve", f"freeze {name}", Operate(OperatorAction.FREEZE, name)) for name in ("b", "shop:1")]
+    foreign = CreateTransactions([Transaction("sale", [Transfer("", "a", "b", 1)])])
+    requests = [CreateAccounts(opened), CreateTransfers(chain), *[foreign] * (version == NEW), *freezes]
+    ledger.apply(Command(1, requests), version=version)
+
+    seen = page(ledger, prefix="shop:").items
+
+    assert [(one.kind, one.is_linked) for one in seen] == [
+        ("account.opened", False),
+        ("transfer.made", False),
+        ("account.frozen", False),
+    ]
+    assert [one.is_linked for one in read(ledger)[:5]] == [True, True, False, True, False]
+
+
+def test_an_old_chain_of_accounts_is_one_page_that_is_built_in_slices(monkeypatch):
+    monkeypatch.setattr("raftpay.ledger.query.changes.EVENTS_PER_SLICE", 2)
+    ledger = Ledger()
+    opened = [Account(f"a{n}", "EUR", flags=AccountFlag.LINKED if n < 19 else 0) for n in range(20)]
+    ledger.apply(Command(1, [CreateAccounts(opened), CreateTransfers([Transfer("t", "a0", "a1", 1)])]), version=OLD)
+
+    assert len(list(changes_after(ledger, ChangesRequest("start", 1), Epoch(), 7))) >= 10
+    assert [one.account_id for one in page(ledger, limit=1).items] == [one.id for one in opened]
+    assert [one.account_id for one in page(ledger, read(ledger)[4].cursor, 1).items] == [one.id for one in opened[5:]]

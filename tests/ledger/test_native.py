@@ -457,3 +457,49 @@ def test_selected_texts_are_those_of_a_list(length: int) -> None:
         kept.append("more")
 
         assert kept[:] == [*compress(texts, is_kept), "more"]
+
+
+def test_a_date_with_anything_but_digits_is_not_scanned() -> None:
+    for text in ("2028-01-1/", "2028-01-1:", "202 -01-10"):
+        assert scan_transfers(msgspec.msgpack.encode([Transfer("t", "a", "b", 1, value_date=text)]))[0] == 0
+
+
+def test_the_table_of_ids_refuses_unknown_and_impossible_ids() -> None:
+    ids = ["a", "a"]
+    rows = id_rows(ids.__getitem__)
+
+    for misuse in (rows.__getitem__, rows.__delitem__):
+        with pytest.raises(KeyError):
+            misuse("a")
+    with pytest.raises(ValueError, match="no transfer id"):
+        rows.remember(joined_texts([["é"]]), 0)
+    # The loader notices a repeated id by this difference.
+    assert (rows.remember(joined_texts([ids]), 0), len(rows)) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("misuse", "error"),
+    [
+        (lambda column: column.append(None), TypeError),
+        (lambda column: column.pop(), IndexError),
+        (lambda column: column[::2], ValueError),
+    ],
+)
+def test_a_column_of_texts_raises_where_it_has_no_answer(misuse, error: type[Exception]) -> None:
+    with pytest.raises(error):
+        misuse(native.TextColumn())
+
+
+@pytest.mark.parametrize("typecode", "Biq")
+def test_cells_of_any_width_are_gathered(typecode: str) -> None:
+    assert native.applying.gathered(array(typecode, [7, 8, 9]), array("i", [2, 0])) == array(typecode, [9, 7])
+
+
+def test_the_requests_of_an_unlimited_caller_are_not_screened() -> None:
+    request = msgspec.Raw(msgspec.msgpack.encode(CreateTransfers([Transfer("t", "a", "b", 1)], "ann")))
+
+    assert Ledger().screen(request, "ann", ()) is None
+
+
+def test_a_module_without_its_source_is_taken_as_current() -> None:
+    assert native.is_current("installed_without_source", 0)

@@ -7,20 +7,26 @@ import pytest
 from msgspec import structs
 
 from raftpay.ledger import (
+    AUDIT_ACCOUNT,
     QUERY_LIMIT_MAX,
     Account,
+    AccountFlag,
     AccountQuery,
     AccountsQuery,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransfers,
     Ledger,
+    Operate,
+    OperatorAction,
     Page,
     Transfer,
     TransferFlag,
     TransferQuery,
 )
 from raftpay.ledger.query.queries import ROWS_PER_PAGE_MAX
+from raftpay.ledger.slices import LongWork, run_slices
 from raftpay.ledger.tables.account_histories import CHECKPOINT_ROWS
 
 SECOND = 10**9
@@ -182,3 +188,37 @@ def test_a_cursor_behind_the_end_is_the_end() -> None:
 
     assert ledger.account_transfers(AccountQuery("a", cursor="ho999999")) == Page([], "")
     assert ledger.account_transfers(AccountQuery("nobody")) == Page([], "")
+
+
+def test_a_limited_caller_finds_only_transfers_of_its_accounts() -> None:
+    ledger = busy_ledger(10)
+
+    page = run_slices(ledger.queries.query_transfers(TransferQuery(), "c"))
+
+    assert [one.id for one in page.items] == ["t0", "t3", "t6", "t9"]
+
+
+def test_only_an_unlimited_caller_reads_the_subject_of_an_admin_action() -> None:
+    ledger = busy_ledger(1)
+    ledger.apply(Command(ledger.time + 1, [AuditEvent("eve", "freeze a", Operate(OperatorAction.FREEZE, "a"))]))
+    (row,) = ledger.account_transfers(AccountQuery(AUDIT_ACCOUNT)).items
+
+    subject, of_payment = run_slices(ledger.queries.audit_subjects([row.id, "t0"]))
+
+    assert (subject is not None, of_payment) == (True, None)
+    assert run_slices(ledger.queries.audit_subjects([row.id], "a")) == [None]
+
+
+def test_a_trial_balance_of_many_accounts_lets_later_queries_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.ledger.query.queries.PART_WORK_MAX", 2)
+
+    assert next(busy_ledger(1).queries.trial_balance()) == LongWork("trial balance")
+
+
+def test_an_account_that_may_not_be_in_credit_can_take_what_it_owes_less_what_is_on_its_way() -> None:
+    ledger = busy_ledger(0)
+    loan = Account("loan", "EUR", flags=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+    events = [Transfer("lent", "loan", "a", 100), Transfer("back", "a", "loan", 30, flags=TransferFlag.PENDING)]
+    ledger.apply(Command(ledger.time + 1, [CreateAccounts([loan]), CreateTransfers(events)]))
+
+    assert ledger.lookup_accounts(["loan"])[0].available == 70

@@ -286,3 +286,50 @@ def test_any_step_of_a_payment_leads_to_all(others):
         found = run_slices(pair.ledger.queries.related_transfers(step.id, "c"))
         assert ([one.id for one in found], found[0].captured) == ([one.id for one in steps], 50)
     assert run_slices(pair.ledger.queries.related_transfers("hold", "fees")) == []
+
+
+@pytest.mark.parametrize(
+    ("query", "complaint"),
+    [
+        (BalancesQuery("c", account_id="bank"), "account_id: found a prefix too"),
+        (BalancesQuery(at=5, value_date=days.date_of(FIRST_DAY)), "value_date: found `at` too"),
+    ],
+)
+def test_a_sum_with_two_choices_that_exclude_each_other_is_refused(query, complaint):
+    ledger = opened().ledger
+
+    with pytest.raises(ValueError, match=complaint):
+        ledger.queries.partial_sum(query, ledger.changes.extent, ("", ""))
+
+
+def test_a_sum_goes_on_only_from_its_own_progress_and_with_the_same_days(monkeypatch):
+    monkeypatch.setattr(report_queries, "_STEP", 4)
+    pair = opened()
+    request = replace(BalanceAggregator(BalancesQuery(value_date=days.date_of(FIRST_DAY))).request, work_max=1)
+    progress = run_slices(query_replies.sum_part(pair.ledger, 0, request))["progress"]
+
+    with pytest.raises(ValueError, match="expected one from an earlier answer"):
+        run_slices(query_replies.sum_part(pair.ledger, 0, replace(request, progress=replace(progress, account=-1))))
+    pair.send(AuditEvent("ann", "set_day_offset", days.day_offset_setting(60)))
+    with pytest.raises(ValueError, match="has changed during the sum"):
+        run_slices(query_replies.sum_part(pair.ledger, 0, replace(request, progress=progress)))
+
+
+def test_a_statement_has_only_what_moved_money_on_its_account_and_days():
+    pair, early, late = opened(), days.date_of(FIRST_DAY - 9), days.date_of(FIRST_DAY - 2)
+    pair.send(Transfer("hold", "bank", "c", 5, flags=F.PENDING, value_date=early))
+    pair.send(Transfer("t1", "bank", "c", 1, value_date=late), Transfer("t2", "bank", "c", 2, value_date=early))
+
+    assert pair.statement(ValueQuery("c", early, late), limit=1) == ["t2", "t1"]
+    assert pair.statement(ValueQuery("c", late, early)) == pair.statement(ValueQuery("nobody")) == []
+    assert pair.lines(BalancesQuery(account_id="c", value_date=early))[0].balance == 2
+    with pytest.raises(ValueError, match="cursor: found 'x'"):
+        query_replies.value_transfers(pair.ledger, 0, ValueQuery("c", cursor="x"))
+
+
+def test_a_search_for_value_dates_goes_on_where_it_ran_out_of_steps(monkeypatch):
+    monkeypatch.setattr(report_queries, "_SEARCHES_MAX", 8)
+    pair = opened()
+    pair.send(*(Transfer(f"t{n}", "bank", "c", 1, value_date=days.date_of(FIRST_DAY - 40 * n)) for n in range(1, 6)))
+
+    assert pair.statement(ValueQuery("c")) == ["t5", "t4", "t3", "t2", "t1"]

@@ -21,6 +21,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.messages import read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.system_rows import NoteKind, note_details
@@ -212,3 +213,80 @@ def test_a_limited_caller_cannot_confirm_a_reversal_between_other_accounts() -> 
     guesses = [refund, replace(refund, metadata={"why": "late"}), replace(refund, reverses="y")]
 
     assert bank.send(CreateTransactions(guesses, "other")) == ["exists_with_different_legs"] * 3
+
+
+def test_a_retry_that_lacks_the_last_leg_is_another_transaction() -> None:
+    bank = SealingLedger()
+    bank.transact(EXCHANGE)
+
+    shorter = replace(EXCHANGE, legs=EXCHANGE.legs[:1])
+
+    assert bank.send(CreateTransactions([shorter], "till")) == ["exists_with_different_legs"]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "legs", "accounts"),
+    [("", ["x/0", "x/1"], ["ann", "bank", "fx", "ann:usd"]), ("fx", ["x/1"], ["fx"]), ("shop", None, None)],
+)
+def test_a_limited_caller_reads_only_its_part_of_a_transaction_and_its_receipt(
+    prefix: str, legs: list[str] | None, accounts: list[str] | None
+) -> None:
+    bank = SealingLedger()
+    bank.transact(EXCHANGE)
+
+    (record,) = run_slices(bank.ledger.queries.lookup_transactions(["x"], prefix))
+    receipts = run_slices(bank.ledger.queries.receipts(["x", "x/0"], prefix))
+
+    if legs is None:
+        assert (record, receipts) == (None, {})
+    else:
+        assert list(receipts) == ["x"]
+        assert [leg.id for leg in record.legs] == [leg.id for leg in receipts["x"].legs] == legs
+        assert list(record.balances) == [one.account_id for one in receipts["x"].balances] == accounts
+
+
+def test_the_switch_notes_no_limit_that_is_back_at_its_first_value() -> None:
+    bank = SealingLedger(version=3)
+    bank.send(*(Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", limit) for limit in (7, 100)))
+
+    bank.version = 4
+    bank.send()
+
+    assert bank.ledger.tables.transfers.notes == 0
+
+
+def test_an_upgrade_past_version_4_withholds_the_new_rights_only_from_limited_payers() -> None:
+    bank = SealingLedger(version=3)
+    entries = [Access("shop", "payer", b"1", "shop"), Access("till", "payer", b"2"), Access("eye", "reader", b"3", "a")]
+    bank.send(*(AuditEvent("admin", "add access", entry) for entry in entries))
+
+    bank.version = 5
+    bank.send()
+
+    assert [entry.role for entry in bank.ledger.access.values()] == ["payer -capture -metadata", "payer", "reader"]
+
+
+def test_a_hold_for_its_maker_only_can_be_voided_by_others_once_the_maker_is_revoked() -> None:
+    bank = SealingLedger()
+    bank.send(AuditEvent("admin", "add access", Access("maker", "payer", b"hash")))
+    bank.send(CreateTransfers([Transfer("h", "bank", "shop", 5, flags=F.PENDING | F.MAKER_ONLY)], "maker"))
+    assert bank.pay(of("early", "h", F.VOID_PENDING)) == ["target_not_permitted"]
+
+    bank.send(AuditEvent("admin", "remove access", Access("maker", "")))
+
+    assert bank.pay(of("post", "h", F.POST_PENDING), of("void", "h", F.VOID_PENDING)) == [
+        "target_not_permitted",
+        "created",
+    ]
+
+
+def test_a_transaction_that_was_read_ahead_is_reversed_without_being_found_again() -> None:
+    bank = SealingLedger()
+    bank.transact(EXCHANGE)
+    bank.pay(Transfer("later", "bank", "shop", 1))
+    command = Command(bank.time + 1, [CreateTransactions([Transaction("undo", reverses="x")], "till")])
+    run_slices(bank.ledger.read_ahead(command))
+    del bank.sealed.by_id["x"]
+
+    assert bank.apply(command)[0][1] == ["created"]
+    assert [(leg.debit_account, leg.amount) for leg in bank.receipts[0].legs] == [("ann:usd", 108), ("bank", 100)]

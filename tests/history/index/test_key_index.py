@@ -429,3 +429,23 @@ def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
     # Now the files are open, and the kernel has their pages.
     assert (jobs_of_a_search() == 0) == can_try
     archive.close()
+
+
+@compiled
+@pytest.mark.parametrize("damage", ["flipped", "no filter", "no leaf"])
+def test_compiled_code_takes_no_damaged_filter_or_short_file_for_a_missing_key(tmp_path, damage):
+    disk, hashes = RealDisk(tmp_path), array("Q", [17])
+    disk.make_folder("index")
+    head, path = written(disk, 0, hashes), tmp_path / "index/0"
+    with closing(reader(disk, "index/0", head)) as whole:
+        assert whole.few(hashes, 2, is_sifted=True) == [head.base]
+        pages, levels, shape = whole._open()[1], whole.layout.levels, whole._shape
+        data = path.read_bytes()
+        flipped = bytes(byte ^ 1 for byte in data)
+        path.write_bytes(flipped if damage == "flipped" else data[:4096])
+        asked = None if damage == "no leaf" else shape
+
+        for may_wait in (False, True):
+            assert (
+                native.sealing.probe(pages.descriptor, pages.first_crc or 0, asked, levels, hashes, 2, may_wait) is None
+            )
