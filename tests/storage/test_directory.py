@@ -1,5 +1,6 @@
 """A data directory belongs to one node of one cluster, and to one process at a time."""
 
+import errno
 import os
 import subprocess
 import sys
@@ -8,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError, StorageError
-from raftpay.storage.directory import DataDirectory
+from raftpay.storage.directory import DataDirectory, lock_if_unused
+from tests.storage.test_disk import failing_with
 
 HOLDER = """
 import sys
@@ -112,3 +114,30 @@ def test_a_file_in_its_place_is_told(tmp_path: Path) -> None:
         opened(tmp_path / "n1")
     with pytest.raises(StorageError, match="making the data directory"):
         opened(tmp_path / "n1" / "below")
+
+
+def test_closing_it_again_does_not_release_the_lock_of_the_next_user(tmp_path: Path) -> None:
+    first = opened(tmp_path)
+    first.close()
+    second = opened(tmp_path)
+
+    first.close()
+
+    with lock_if_unused(tmp_path) as is_unused:
+        assert not is_unused
+    second.close()
+
+
+def test_a_lock_that_cannot_be_opened_does_not_pass_for_an_unused_directory(tmp_path: Path) -> None:
+    (tmp_path / "lock").symlink_to("lock")
+
+    with pytest.raises(StorageError, match=r"opening .*/lock"), lock_if_unused(tmp_path):
+        pytest.fail("the directory counts as unused")
+
+
+def test_a_user_who_may_not_write_there_is_told_what_to_do(tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "open", failing_with(errno.EACCES))
+
+        with pytest.raises(DataDirectoryError, match=r"may not write there.* chown -R USER"):
+            opened(tmp_path)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftpay.errors import StorageError
 from raftpay.storage.directory import DirectorySwap
 from raftpay.storage.disk import RealDisk
 
@@ -46,3 +47,23 @@ def test_a_crash_after_any_step_leaves_the_old_data_or_the_new_and_loses_neither
 
     assert [read(one) for one in (*sorted(tmp_path.glob("aside-*")), tmp_path)] == [{"older"}, {"old"}, {"new"}]
     assert list(tmp_path.glob("rejoin-*")) == []
+
+
+def test_the_swap_says_where_the_new_data_waits_and_where_the_old_has_gone(tmp_path):
+    write(tmp_path, "old")
+    swap = DirectorySwap(tmp_path)
+    write(swap.begin(), "new")
+    swap.complete(0xAB)
+    assert (read(swap.ready_path), swap.aside) == ({"new"}, None)
+
+    swap.decide()
+    swap.finish()
+
+    assert read(swap.aside) == {"old"}
+
+
+def test_a_draft_that_cannot_be_removed_is_named(tmp_path):
+    (tmp_path / "rejoin-draft").touch()
+
+    with pytest.raises(StorageError, match=r"removing .*/rejoin-draft"):
+        DirectorySwap(tmp_path).begin()

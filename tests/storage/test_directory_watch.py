@@ -1,5 +1,7 @@
 """Files that are deleted or replaced under a running node are noticed, and the next start does not forget it."""
 
+import errno
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -108,10 +110,12 @@ def test_a_node_starts_once_its_journal_is_back(node: Running) -> None:
     assert not (node.path / "lost-files").exists()
 
 
-@pytest.mark.parametrize("name", ["hard_state", "identity", "lock", "older hard_state"])
+@pytest.mark.parametrize("name", ["hard_state", "identity", "lock", "older hard_state", "empty hard_state"])
 def test_beside_an_intact_journal_the_small_files_are_written_again(node: Running, name: str) -> None:
     if name.startswith("older"):
         shutil.copyfile(node.older / "hard_state", node.path / "hard_state")
+    elif name.startswith("empty"):
+        (node.path / "hard_state").write_bytes(b"")
     else:
         (node.path / name).unlink()
 
@@ -148,3 +152,20 @@ def test_what_the_journal_does_itself_is_no_loss(node: Running) -> None:
         node.watch.check()
 
     assert journal.last_index == 101
+
+
+def test_a_bad_sector_is_no_lost_file(node: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    pread, bad, failed_offsets = os.pread, node.journal.segments[0].file.fileno(), []
+
+    def read(fd: int, size: int, offset: int) -> bytes:
+        if fd == bad:
+            failed_offsets.append(offset)
+            raise OSError(errno.EIO, "Input/output error")
+        return pread(fd, size, offset)
+
+    monkeypatch.setattr(os, "pread", read)
+
+    node.watch.check()
+
+    assert failed_offsets
+    assert not (node.path / "lost-files").exists()

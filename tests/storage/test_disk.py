@@ -11,12 +11,17 @@ import pytest
 
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
 from raftpay.storage.disk import SECTOR_BYTES, Disk, RealDisk, storage_error
-from raftpay.storage.syscalls import drop_cached
+from raftpay.storage.overlay import SpillDisk
+from raftpay.storage.syscalls import drop_cached, try_bypass_cache
 from raftpay_lab.sim.world.disk import SimDelays, SimDisk, SimFile
 
 
-@pytest.fixture(params=["real", "simulated"])
+@pytest.fixture(params=["real", "simulated", "after a spill"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
+    if request.param == "after a spill":
+        spill = SpillDisk(SimDisk())
+        spill.is_spilling = False
+        return spill
     return RealDisk(tmp_path) if request.param == "real" else SimDisk()
 
 
@@ -117,6 +122,118 @@ def test_a_real_disk_that_cannot_say_whether_a_file_is_there_says_so_in_our_word
     with pytest.raises(StorageError, match="reading the size of a"):
         file.size()
     assert (disk.exists("a"), disk.exists("b"), disk.exists("a/b")) == (True, False, False)
+
+
+@pytest.mark.parametrize(
+    ("act", "message"),
+    [
+        (lambda file: file.pread(1, 7), "reading a at byte 7"),
+        (lambda file: file.pwrite(b"x", 7), "writing a at byte 7"),
+        (lambda file: file.preallocate(7), "allocating 7 bytes for a"),
+        (lambda file: file.truncate(7), "truncating a to 7 bytes"),
+        (lambda file: file.is_at("a"), "looking for a"),
+    ],
+)
+def test_an_error_of_a_file_names_the_operation_and_is_no_damage(tmp_path: Path, act, message: str) -> None:
+    file = RealDisk(tmp_path).create("a")
+    file.close()
+
+    with pytest.raises(StorageError, match=f"{message}: Bad file descriptor") as raised:
+        act(file)
+
+    assert type(raised.value) is StorageError
+
+
+@pytest.mark.parametrize(
+    ("act", "message"),
+    [
+        (lambda disk: disk.open_uncached("a"), "opening a in"),
+        (lambda disk: disk.list(), "listing"),
+        (lambda disk: disk.make_folder("a"), "making the folder"),
+        (lambda disk: disk.rename("a", "b"), "renaming a to b in"),
+        (lambda disk: disk.fsync_folder(), "syncing the folder"),
+        (lambda disk: disk.free_bytes(), "reading the free space of"),
+    ],
+)
+def test_an_error_of_a_folder_names_the_operation_and_the_path(tmp_path: Path, act, message: str) -> None:
+    (tmp_path / "file").touch()
+
+    with pytest.raises(StorageError, match=f"{message} .*/file/data.*: Not a directory"):
+        act(RealDisk(tmp_path / "file" / "data"))
+
+
+def test_closing_a_file_again_leaves_the_next_owner_of_its_descriptor_alone(tmp_path: Path) -> None:
+    first = RealDisk(tmp_path).create("first")
+    first.close()
+
+    with closing(RealDisk(tmp_path).create("second")) as second:
+        first.close()
+        assert second.size() == 0
+
+
+def test_discarded_files_are_gone_after_the_wait_even_if_one_was_gone_before(disk: Disk) -> None:
+    files = [disk.create(name) for name in ("a", "b")]
+    disk.remove("a")
+
+    disk.discard(files)()
+
+    assert disk.list() == []
+
+
+def failing_with(number: int):
+    """Return a stand-in for a system call that fails with this errno."""
+
+    def fail(*_arguments, **_options):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def test_a_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: pwrite(fd, data[:3], offset))
+
+    with closing(RealDisk(tmp_path).create("a")) as file:
+        file.pwrite(b"0123456789", 2)
+
+    assert (tmp_path / "a").read_bytes() == bytes(2) + b"0123456789"
+
+
+def test_a_file_system_that_cannot_allocate_gets_zeros_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "posix_fallocate", failing_with(errno.EOPNOTSUPP), raising=False)
+
+    with closing(RealDisk(tmp_path).create("a")) as file:
+        file.pwrite(b"kept", 0)
+        file.preallocate(200_000)
+
+    assert (tmp_path / "a").read_bytes() == b"kept".ljust(200_000, b"\0")
+
+
+@pytest.mark.parametrize("lacking", ["file system", "operating system"])
+def test_an_uncached_file_is_readable_without_direct_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacking: str
+) -> None:
+    (tmp_path / "a").write_bytes(b"0123456789")
+    if lacking == "file system":
+        monkeypatch.setattr(os, "preadv", failing_with(errno.EINVAL))
+    else:
+        monkeypatch.delattr(os, "O_DIRECT", raising=False)
+        monkeypatch.delattr(os, "posix_fadvise", raising=False)
+
+    with closing(RealDisk(tmp_path).open_uncached("a")) as file:
+        file.expect_random_reads()
+        assert file.pread(3, 5) == b"567"
+
+
+def test_the_page_cache_does_not_hide_a_bad_first_sector(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "a").write_bytes(b"still cached")
+    with closing(RealDisk(tmp_path).open("a")) as file:
+        if not try_bypass_cache(file.fileno()):
+            pytest.skip("the temporary folder has no direct reads")
+    monkeypatch.setattr(os, "preadv", failing_with(errno.EIO))
+
+    with closing(RealDisk(tmp_path).open_uncached("a")) as file, pytest.raises(UnreadableError):
+        file.pread(5, 0)
 
 
 def test_a_real_disk_has_free_room_and_random_numbers(tmp_path: Path) -> None:

@@ -31,6 +31,12 @@ def run(request):
     return pytest.importorskip(request.param).run
 
 
+@pytest.fixture(params=["as installed", "without compiled code"])
+def either_thread(request, monkeypatch):
+    if request.param == "without compiled code":
+        monkeypatch.setattr(native, "IS_COMPILED", False)
+
+
 @pytest.fixture
 def in_python(monkeypatch):
     """The jobs that Python has run."""
@@ -74,7 +80,7 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, i
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others may sync /dev/null")
-def test_a_failed_fsync_is_reported_and_final(journal, run):
+def test_a_failed_fsync_is_reported_and_final(journal, run, either_thread):
     async def scenario():
         async with syncing(journal) as (submit, reports):
             cannot_be_synced = os.open(os.devnull, os.O_RDWR)
@@ -119,7 +125,7 @@ def test_a_wrapped_fdatasync_is_called(journal, run, monkeypatch):
     run(scenario())
 
 
-def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal, run):
+def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal, run, either_thread):
     async def scenario():
         threads, before = set(threading.enumerate()), os.listdir("/dev/fd")
         async with syncing(journal) as (submit, reports):

@@ -185,3 +185,16 @@ def test_after_a_failed_fsync_it_refuses_permanently() -> None:
         state.save(3, "n1")
 
     assert (state.term, state.voted_for) == (0, None)
+
+
+def test_a_disk_that_is_full_only_after_the_rename_does_not_pass_for_an_unchanged_state() -> None:
+    disk = SimDisk()
+    state = opened(disk)
+    disk.interrupt(4, DiskFullError("no room"))
+
+    with pytest.raises(StorageError, match="was replaced, but its folder could not be synced") as raised:
+        state.save(1, "n2")
+
+    assert not isinstance(raised.value, DiskFullError)
+    with pytest.raises(StorageError, match="not saved after an error"):
+        state.save(1, "n3")

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.errors import DiskFullError, StorageError
+from raftpay.errors import DamagedFileError, DiskFullError, StorageError
 from raftpay.storage.disk import Disk, RealDisk, RealFile
+from raftpay.storage.disk_space import SegmentAllocator, reserved_bytes
 from raftpay.storage.journal import Entry, Journal, JournalOptions
-from raftpay.storage.segment import segment_name
+from raftpay.storage.segment import RESET_NAME, segment_name
 from raftpay_lab.sim.world.disk import SimDisk
 from tests.storage.journal_model import TINY
 
@@ -315,6 +316,8 @@ def test_a_failed_fsync_is_final_but_reads_go_on() -> None:
         lambda: journal.append(6, 1, b""),
         lambda: journal.truncate_from(5),
         lambda: journal.compact_to(1),
+        lambda: journal.reset(9, 1),
+        lambda: journal.rewrite(1, [b"\x01" * 100]),
     ):
         with pytest.raises(StorageError, match="accepts nothing more"):
             refused()
@@ -443,3 +446,90 @@ def test_the_next_segment_is_filled_with_zeros_only_if_entries_are_short(
     assert round((RealFile.written_bytes - before) / MIB) == written_mib
     assert (tmp_path / segment_name(2)).stat().st_size == 4 * MIB
     journal.close()
+
+
+def test_a_sync_that_ends_after_a_failed_write_confirms_nothing() -> None:
+    disk = SimDisk()
+    journal = filled(disk, 5)
+    job = journal.begin_sync()
+    job.run()
+    disk.interrupt(0, StorageError("Input/output error"))
+    with pytest.raises(StorageError):
+        journal.append(6, 1, b"")
+
+    with pytest.raises(StorageError, match="accepts nothing more"):
+        journal.complete_sync(job)
+
+    assert journal.synced_index == 0
+
+
+def test_half_a_record_that_cannot_be_erased_is_final() -> None:
+    """A shorter record in its place would be followed by garbage."""
+    disk = SimDisk(on_interruption=lambda: disk.interrupt(0, StorageError("the erasing failed")))
+    journal = filled(disk, 3)
+    disk.interrupt(0, DiskFullError("no room"))
+
+    with pytest.raises(DiskFullError):
+        journal.append(4, 1, b"\xff" * 1000)
+
+    with pytest.raises(StorageError, match=r"accepts nothing more.*the erasing failed"):
+        journal.append(4, 1, b"short")
+
+
+def test_a_cut_after_the_last_entry_changes_nothing() -> None:
+    disk = SimDisk()
+    journal = filled(disk, 5)
+    operations = disk.operations
+
+    journal.truncate_from(6)
+
+    assert (journal.last_index, journal.cut_count, disk.operations) == (5, 0, operations)
+
+
+def test_a_reset_replaces_what_an_earlier_attempt_left() -> None:
+    disk = SimDisk()
+    journal = filled(disk, 5)
+    disk.create(RESET_NAME).pwrite(b"\xff" * 1000, 0)
+
+    journal.reset(100, 7)
+
+    again = Journal.open(disk, TINY)
+    assert (again.first_index, again.last_index, again.last_term, again.recovery.torn_file) == (101, 100, 7, "")
+
+
+def test_an_entry_whose_file_was_cut_short_is_damaged() -> None:
+    disk = SimDisk()
+    journal = filled(disk, 60)
+    disk.open(segment_name(1)).truncate(journal.segments[0].offset_of(3) + 10)
+
+    with pytest.raises(DamagedFileError, match="entry 3 at byte"):
+        journal.entry(3)
+    assert journal.entry(2).payload == b"\x02" * 100
+
+
+def test_a_quota_that_refuses_the_reserve_counts_as_a_full_disk() -> None:
+    """The reported free space ignores quotas."""
+    disk = SimDisk()
+    disk.interrupt(1, DiskFullError("Disk quota exceeded"))
+    allocator = SegmentAllocator(disk, 1000)
+    assert allocator.is_full
+
+    allocator.look("next", 4096)
+
+    assert (allocator.is_full, reserved_bytes(disk)) == (False, 1000)
+
+
+@pytest.mark.parametrize("case", ["the directory was replaced", "the journal was closed"])
+def test_looking_for_space_writes_nothing_where_the_journal_is_no_longer_at_home(case: str) -> None:
+    disk = SimDisk()
+    journal = filled(disk, 1)
+    if case == "the directory was replaced":
+        disk.remove("reserve")
+    else:
+        disk.open("reserve").truncate(0)
+        journal.close()
+    operations = disk.operations
+
+    journal.recheck_space()
+
+    assert disk.operations == operations

@@ -9,7 +9,14 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from raftpay.errors import CorruptionError, DamagedFileError, DataDirectoryError, FormatVersionError, UnreadableError
+from raftpay.errors import (
+    CorruptionError,
+    DamagedFileError,
+    DataDirectoryError,
+    FormatVersionError,
+    StorageError,
+    UnreadableError,
+)
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import (
     FORMAT_VERSION,
@@ -442,3 +449,39 @@ def test_a_payload_cannot_pass_for_a_record() -> None:
 
     assert [header.index for _, header in find_headers(forged, 0, 0)] == [99]
     assert (again.last_index, again.recovery.torn_index) == (1, 2)
+
+
+def with_unfinished_cut() -> SimDisk:
+    """Return a disk on which a cut from entry 3 on failed after it had removed the second of four segments."""
+    disk = SimDisk()
+    journal = journal_of(disk, 60, synced=60)
+    disk.lose("journal/00000003.seg")
+    with pytest.raises(StorageError, match="removing"):
+        journal.truncate_from(3)
+    return disk
+
+
+def test_an_unfinished_cut_is_completed_and_reported() -> None:
+    journal = Journal.open(with_unfinished_cut(), TINY)
+
+    assert journal.last_index == 2
+    assert str(journal.recovery).endswith("a truncation interrupted by a crash; removed journal/00000004.seg")
+
+
+def test_an_unfinished_cut_whose_segment_is_missing_is_corruption() -> None:
+    disk = with_unfinished_cut()
+    disk.lose("journal/00000001.seg")
+
+    with pytest.raises(CorruptionError, match=r"00000001.seg is missing; .* was cutting it"):
+        Journal.open(disk, TINY)
+
+
+def test_a_first_segment_whose_header_is_torn_is_made_anew() -> None:
+    disk = SimDisk()
+    Journal.open(disk, TINY).close()
+    overwrite(disk, "journal/00000001.seg", 8, bytes(FIRST - 8))
+
+    journal = journal_of(disk, 1, synced=1)
+
+    assert journal.recovery.torn_file == "journal/00000001.seg"
+    assert Journal.open(disk, TINY).last_index == 1

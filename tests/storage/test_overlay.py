@@ -1,12 +1,17 @@
 """A disk that is only read: what is written to it is seen there and nowhere else."""
 
+import errno
 from pathlib import Path
 
 import pytest
 
 from raftpay.errors import StorageError
+from raftpay.storage.atomic_files import read_whole, run_steps, write_file
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Journal, JournalOptions
-from raftpay.storage.overlay import OverlayDisk
+from raftpay.storage.overlay import OverlayDisk, SpillDisk
+from raftpay_lab.sim.world.disk import SimDisk
+from tests.storage.test_disk import failing_with
 
 
 def test_what_is_written_is_read_back_and_does_not_reach_the_disk(tmp_path: Path) -> None:
@@ -42,6 +47,12 @@ def test_names_come_and_go_in_memory_only(tmp_path: Path) -> None:
         disk.open("folder/gone")
     with pytest.raises(StorageError, match="it exists"):
         disk.create("folder/new")
+    with pytest.raises(StorageError, match="it does not exist"):
+        disk.remove("folder/gone")
+    with pytest.raises(StorageError, match=r"opening folder/never .*No such file"):
+        disk.open_uncached("folder/never")
+    disk.prepare("folder/cancelled", 10).cancel()
+    assert not disk.exists("folder/cancelled")
     assert sorted(file.name for file in (tmp_path / "folder").iterdir()) == ["gone", "kept", "old"]
 
 
@@ -59,3 +70,31 @@ def test_a_journal_is_opened_cut_and_written_to_without_a_change_on_the_disk(tmp
     assert (journal.first_index, journal.last_index) == (5001, 5000)
     journal.close()
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_folder_that_did_not_fit_is_made_when_its_spilled_files_are_written_back(tmp_path: Path) -> None:
+    disk = SpillDisk(RealDisk(tmp_path))
+    with pytest.MonkeyPatch.context() as full:
+        full.setattr(Path, "mkdir", failing_with(errno.ENOSPC))
+        disk.make_folder("archive")
+        run_steps(write_file(disk, "archive/1", [b"rows"]))
+    assert (read_whole(disk, "archive/1"), list(tmp_path.iterdir())) == (b"rows", [])
+
+    disk.is_spilling = False
+    run_steps(disk.write_back())
+
+    assert (tmp_path / "archive/1").read_bytes() == b"rows"
+
+
+def test_a_spilled_file_that_is_removed_during_the_write_back_stays_removed() -> None:
+    disk = SpillDisk(below := SimDisk())
+    for name in ("a", "b"):
+        run_steps(write_file(disk, name, [b"rows"]))
+    disk.is_spilling = False
+    steps = disk.write_back()
+    next(steps)
+
+    disk.remove("b")
+    run_steps(steps)
+
+    assert disk.list() == below.list() == ["a"]

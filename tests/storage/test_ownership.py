@@ -81,3 +81,11 @@ def test_a_link_in_place_of_the_lock_is_not_followed(home: Path, tmp_path: Path)
         DataDirectory.open(home, cluster_id="test", node_name="n1")
 
     assert (tmp_path / "unrelated").read_text() == "root's"
+
+
+def test_another_user_than_root_gives_nothing_away(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 10_003)
+
+    DataDirectory.open(home, cluster_id="test", node_name="n1").close()
+
+    assert (home / "lock").stat().st_uid != SERVICE[0]

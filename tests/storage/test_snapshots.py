@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from crc32c import crc32c
 
 from raftpay.errors import (
     CorruptionError,
@@ -25,6 +26,7 @@ from raftpay.storage.snapshots import (
     SnapshotStore,
     StateFile,
     encode_list,
+    expand_file_lists,
     first_to_fetch,
     part_name,
     snapshot_name,
@@ -323,3 +325,103 @@ def test_lists_are_fetched_first_and_then_all_files_in_their_order() -> None:
     finish(store.lacking(part, then))
 
     assert (first_to_fetch(first), first_to_fetch(then)) == ([listed], old + new)
+
+
+def with_huge_first_block(data: bytes) -> bytes:
+    length_at = data.index(b"entry 9") - 8
+    return data[:length_at] + b"\xff" * 4 + data[length_at + 4 :]
+
+
+def with_empty_header(data: bytes) -> bytes:
+    head = data[:12] + bytes(4)
+    return head + crc32c(head).to_bytes(4, "little")
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda data: data[:-8], "the file ends here"),
+        (lambda data: data + b"x", "bytes and should end here"),
+        (lambda data: data[:12] + b"\xff" * 4 + data[16:], "the header's length is wrong"),
+        (with_huge_first_block, "a block of 4294967295 bytes"),
+        (with_empty_header, "the header cannot be read"),
+    ],
+)
+def test_a_file_of_the_wrong_shape_is_skipped_with_the_reason(change, reason: str) -> None:
+    disk = SimDisk()
+    info = make(reopened(disk), 9)
+    finish(write_file(disk, info.name, [change(read_whole(disk, info.name))]))
+
+    again = reopened(disk)
+
+    assert again.newest is None
+    assert reason in dict(again.damaged)[info.name]
+
+
+def test_a_block_that_is_lost_after_the_opening_is_noticed_although_all_others_are_right() -> None:
+    store = reopened(disk := SimDisk())
+    info = make(store, 9)
+    data = read_whole(disk, info.name)
+    finish(write_file(disk, info.name, [data[: data.rindex(b"end") - 8], data[-8:]]))
+
+    with pytest.raises(CorruptionError, match="the crc of the whole file is wrong"):
+        list(store.chunks(info))
+
+
+def test_an_intact_snapshot_in_the_place_of_another_is_damage() -> None:
+    store = reopened(disk := SimDisk())
+    older, newest = make(store, 5), make(store, 9)
+    disk.rename(older.name, newest.name)
+
+    with pytest.raises(CorruptionError, match="it is not the snapshot that was written"):
+        finish(store.check(newest))
+
+
+@pytest.mark.parametrize(("lost", "previous"), [(4, 5), (5, None)])
+def test_losing_an_older_snapshot_keeps_the_newest(lost: int, previous: int | None) -> None:
+    store = reopened(SimDisk())
+    made = {index: make(store, index) for index in (4, 5, 9)}
+
+    store.lose(made[lost], "a bit flipped")
+
+    assert (store.newest, store.previous) == (made[9], made.get(previous))
+
+
+def test_a_snapshot_that_is_registered_late_displaces_none_and_is_removed() -> None:
+    store = reopened(disk := SimDisk())
+    previous, newest = make(store, 5), make(store, 9)
+
+    late = make(store, 7)
+
+    assert (store.newest, store.previous) == (newest, previous)
+    assert not disk.exists(late.name)
+
+
+def test_another_snapshot_of_the_same_entry_takes_the_place_of_the_newest() -> None:
+    store, written = reopened(SimDisk()), SnapshotResult()
+    previous, newest = make(store, 5), make(store, 9)
+    finish(store.write(newest.header, [b"as a peer has packed it"], written))
+
+    assert store.adopt(written.info) == []
+
+    assert store.previous == previous
+    finish(store.check(store.newest))
+
+
+def test_a_fetched_file_that_is_no_snapshot_is_removed_and_so_fetched_anew() -> None:
+    store, part = reopened(disk := SimDisk()), part_name(bytes(32))
+    disk.create(part).pwrite(bytes(100), 0)
+
+    with pytest.raises(CorruptionError, match="does not begin like a snapshot"):
+        finish(store.lacking(part, []))
+
+    assert store.parts() == []
+
+
+def test_a_damaged_list_counts_as_missing() -> None:
+    disk, data = SimDisk(), encode_list([StateFile("archive/1.parquet", 1, bytes(32))])
+    listed = StateFile("archive/1.list", len(data), hashlib.sha256(data).digest())
+    finish(write_file(disk, listed.name, [data]))
+    disk.flip_bit(listed.name, 10)
+
+    assert list(expand_file_lists(disk, [listed])) == [(listed, False)]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.errors import DamagedFileError, DiskFullError
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, StorageError
 from raftpay.ledger.slices import run_slices
 from raftpay.storage.atomic_files import read_whole, run_steps, write_file
 from raftpay.storage.disk import Disk, RealDisk
@@ -164,3 +164,51 @@ def test_a_process_that_reads_many_directories_keeps_few_files_open(tmp_path: Pa
     for index in (3, 4):
         snapshot(store, index, [])
     assert all(readers[-1].disk.exists(file.name) for file in files)
+
+
+def test_blocks_of_several_megabytes_come_back_and_no_block_beyond_them() -> None:
+    disk, blocks = SimDisk(), [bytes([number]) * 600_000 for number in range(5)]
+    size_bytes, digest, checksum = run_slices(TableFolder(disk).write("accounts", blocks))
+    name = table_name("accounts", digest)
+
+    assert all_blocks(disk, name, size_bytes, checksum) == blocks
+    with pytest.raises(DamagedFileError, match="it has 5 blocks, expected at least 6"):
+        TableFolder(disk).open(name, size_bytes, checksum).span(5)
+
+
+def test_a_file_whose_write_was_lost_gets_no_name() -> None:
+    disk = SimDisk()
+    disk.misdirect(0, lambda _name, _offset: None)
+
+    with pytest.raises(CorruptionError, match="read back differs"):
+        run_slices(TableFolder(disk).write("accounts", BLOCKS))
+
+    assert TableFolder(disk).names() == []
+
+
+def test_a_file_that_is_there_but_cannot_be_opened_does_not_count_as_damaged(tmp_path: Path) -> None:
+    name = table_name("accounts", bytes(32))
+    (tmp_path / name).mkdir(parents=True)
+
+    with pytest.raises(StorageError, match="opening") as raised:
+        TableFolder(RealDisk(tmp_path)).open(name, 100, 0)
+
+    assert not isinstance(raised.value, CorruptionError)
+
+
+@pytest.mark.parametrize(
+    ("name", "make", "is_kept"),
+    [
+        pytest.param("1.snap", Path.mkdir, True, id="cannot be opened"),
+        pytest.param("1.part", lambda path: path.symlink_to("nowhere"), False, id="gone since the listing"),
+        pytest.param("notes.txt", Path.mkdir, False, id="no snapshot"),
+    ],
+)
+def test_no_file_goes_while_it_is_unknown_what_a_snapshot_needs(tmp_path: Path, name, make, is_kept) -> None:
+    store = SnapshotStore.open(RealDisk(tmp_path), CLUSTER)
+    file = table(store, b"perhaps needed")
+    make(tmp_path / "snapshots" / name)
+
+    run_steps(store.sweep())
+
+    assert store.disk.exists(file.name) == is_kept

@@ -1,0 +1,54 @@
+"""Long disk work runs in a thread, takes turns with other work, and reports how it ended."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftpay.storage.background import STEP_BYTES, BackgroundWorker, Steps, StepThread, call_unguarded
+from raftpay_lab.sim.world.disk import SimDisk
+
+
+def with_worker(test: Callable[[BackgroundWorker], Awaitable[None]]) -> None:
+    async def run() -> None:
+        disk = SimDisk()
+        disk.create("file").preallocate(3 * STEP_BYTES)
+        worker = BackgroundWorker(disk, StepThread(asyncio.get_running_loop()), 0, call_unguarded)
+        try:
+            async with asyncio.timeout(30):
+                await test(worker)
+        finally:
+            await worker.stop()
+
+    asyncio.run(run())
+
+
+def test_other_work_runs_between_the_pieces_of_a_long_read() -> None:
+    async def test(worker: BackgroundWorker) -> None:
+        order = []
+
+        def read() -> Steps:
+            file = worker.open("file")
+            for offset in range(0, file.size(), STEP_BYTES):
+                file.pread(STEP_BYTES, offset)
+                order.append("read")
+                yield
+
+        def write() -> Steps:
+            order.append("write")
+            yield
+
+        assert await asyncio.gather(worker.read(read()), worker.finish(write())) == [None, None]
+        assert order == ["read", "write", "read", "read"]
+
+    with_worker(test)
+
+
+def test_a_bug_in_background_work_is_reported_and_later_work_still_runs() -> None:
+    async def test(worker: BackgroundWorker) -> None:
+        def buggy() -> Steps:
+            yield
+            raise KeyError("n4")
+
+        assert str(await worker.finish(buggy())) == "background work failed: KeyError('n4')"
+        assert await worker.finish(iter(())) is None
+
+    with_worker(test)
