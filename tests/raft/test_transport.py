@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from raftpay.admin.certificates import make_authorities, make_node_certificate
 from raftpay.errors import ConfigError
 from raftpay.local.ports import free_ports
 from raftpay.raft.io import transport
-from raftpay.raft.io.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
+from raftpay.raft.io.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport, version_problem
 from raftpay.raft.messages import (
     PROTOCOL_VERSION,
     AppendEntries,
@@ -191,8 +192,9 @@ def test_a_caller_who_does_not_belong_here_is_told_why(hello: Hello, reason: str
         encode_frame(encode(TimeoutNow(3))),
         encode_frame(b"\x97\x07\x01\xff\x01\x01\x01\x90"),
         encode_frame(bytes(HELLO_BYTES_MAX + 1))[:9],
+        bytes(HELLO_BYTES_MAX + 1),
     ],
-    ids=["http", "zeros", "ones", "framed text", "no hello first", "negative index", "begins a long one"],
+    ids=["http", "zeros", "ones", "framed text", "no hello first", "negative index", "begins a long one", "a flood"],
 )
 def test_garbage_on_the_peer_port_closes_that_connection_only(garbage: bytes) -> None:
     async def test(peers: list[Peer]) -> None:
@@ -233,14 +235,14 @@ def test_the_newest_connection_of_a_peer_silences_the_older_one() -> None:
 Streams = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 
-def with_silent_peer(test: Callable[[Peer, Streams], Awaitable[None]]) -> None:
+def with_silent_peer(test: Callable[[Peer, Streams], Awaitable[None]], **options: float) -> None:
     """Run a test with the transport of n1. What it dials as n2 comes to the test, which alone answers."""
 
     async def run() -> None:
         streams: Streams = asyncio.Queue()
         listener = await asyncio.start_server(lambda *stream: streams.put_nowait(stream), "127.0.0.1", 0)
         port, (own, third) = listener.sockets[0].getsockname()[1], free_addresses(2)
-        peer = Peer(RaftOptions("n1", "one", {"n1": own, "n2": f"127.0.0.1:{port}", "n3": third}))
+        peer = Peer(RaftOptions("n1", "one", {"n1": own, "n2": f"127.0.0.1:{port}", "n3": third}, **options))
         await peer.transport.start()
         try:
             async with asyncio.timeout(DEADLINE_S):
@@ -291,7 +293,10 @@ def test_a_dial_without_an_answer_is_begun_anew_when_the_peer_calls(monkeypatch:
         assert await receive(reader) == HelloReply("")
 
         _, again = await streams.get()
+        again.write(encode_frame(encode(HelloReply(""))))
 
+        # The end of the first connection is reported after the second dial has begun, and must not end that too.
+        await peer.wait_event("connected", "n2")
         for stream in (unanswered, writer, again):
             stream.close()
 
@@ -371,6 +376,11 @@ def test_options_refuse_a_heartbeat_that_is_too_slow_for_the_election_timeout() 
 
     with pytest.raises(ConfigError, match="3 x heartbeat_s < election_timeout_min_s"):
         replace(options, heartbeat_s=0.2)
+
+
+def test_options_refuse_a_name_that_is_not_in_the_cluster() -> None:
+    with pytest.raises(ConfigError, match="node n4 is not one of the cluster's nodes: n1, n2"):
+        RaftOptions("n4", "one", {"n1": "a:1", "n2": "b:1"})
 
 
 def test_a_node_is_heard_only_under_the_name_in_its_certificate(tmp_path: Path) -> None:
@@ -485,3 +495,149 @@ def test_a_connection_whose_hello_is_unanswered_ends_when_its_peer_is_no_longer_
             writer.close()
 
     with_peers(test, started=1)
+
+
+async def greet(peer: Peer, *sent: Message) -> tuple[Message, asyncio.StreamReader, asyncio.StreamWriter]:
+    """Send messages in one piece on a new connection, and return the first reply with the connection."""
+    reader, writer = await dial(peer)
+    writer.write(b"".join(encode_frame(encode(message)) for message in sent))
+    return await receive(reader), reader, writer
+
+
+async def wait_hung_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    assert await reader.read() == b""
+    writer.close()
+
+
+def test_a_member_of_a_release_that_is_too_old_is_refused_and_the_operator_is_told() -> None:
+    async def test(peers: list[Peer]) -> None:
+        reply, *stream = await greet(peers[0], structs.replace(hello_from("n2", "n1"), knows_pings=False))
+        await wait_hung_up(*stream)
+
+        assert reply.refusal.startswith("n2 runs a release before 0.3.0")
+        assert version_problem(peers[0].transport.refusal()) == reply.refusal
+
+    with_peers(test, started=1)
+
+
+@pytest.mark.parametrize(("theirs", "age"), [(3, "an older"), (5, "a newer")])
+def test_a_refusal_for_the_protocol_version_says_which_side_to_upgrade(theirs: int, age: str) -> None:
+    reason = transport.refusal(hello_from("n2", "n1", version=theirs), hello_from("n1", "n2", version=4), {"n1"})
+
+    assert f"n2, which runs {age} release" in version_problem(reason)
+
+
+def test_nothing_is_heard_after_a_refused_hello() -> None:
+    async def test(peers: list[Peer]) -> None:
+        _, *stream = await greet(peers[0], hello_from("n9", "n1"), hello_from("n2", "n1"), Vote(1))
+        await wait_hung_up(*stream)
+
+        assert peers[0].events.empty()
+
+    with_peers(test, started=1)
+
+
+def test_a_second_hello_closes_the_connection_and_names_the_peer(caplog: pytest.LogCaptureFixture) -> None:
+    async def test(peers: list[Peer]) -> None:
+        _, reader, writer = await greet(peers[0], hello_from("n2", "n1"))
+
+        writer.write(encode_frame(encode(hello_from("n3", "n1"))))
+
+        await wait_hung_up(reader, writer)
+        assert "peer=n2 error=a second hello" in caplog.text
+
+    with_peers(test, started=1)
+
+
+def test_a_hello_may_come_in_pieces_and_the_owner_hears_nothing_before_its_end() -> None:
+    async def test(peers: list[Peer]) -> None:
+        reader, writer = await dial(peers[0])
+        frame = encode_frame(encode(hello_from("n2", "n1")))
+        writer.write(frame[:20])
+        # The first piece is read while another caller is refused.
+        await wait_hung_up(*(await greet(peers[0], hello_from("n9", "n1")))[1:])
+        assert peers[0].events.empty()
+
+        writer.write(frame[20:])
+
+        assert await receive(reader) == HelloReply("")
+        writer.close()
+
+    with_peers(test, started=1)
+
+
+def test_a_caller_that_says_nothing_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "HELLO_TIMEOUT_S", 0.01)
+
+    async def test(peers: list[Peer]) -> None:
+        await wait_hung_up(*await dial(peers[0]))
+
+    with_peers(test, started=1)
+
+
+def test_silent_callers_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "HELLO_TIMEOUT_S", 1000.0)
+    monkeypatch.setattr(transport, "UNKNOWN_CONNECTIONS_MAX", 1)
+
+    async def test(peers: list[Peer]) -> None:
+        silent = await dial(peers[0])
+
+        reply, _, writer = await greet(peers[0], hello_from("n2", "n1"))
+
+        assert reply == HelloReply("")
+        await wait_hung_up(*silent)
+        writer.close()
+
+    with_peers(test, started=1)
+
+
+def test_strangers_fill_neither_the_log_nor_the_memory(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(transport, "REFUSED_MAX", 2)
+    monkeypatch.setattr("raftpay.wire.limits.LOG_EVERY_S", 1000.0)
+
+    async def test(peers: list[Peer]) -> None:
+        for number in range(5):
+            await wait_hung_up(*(await greet(peers[0], hello_from(f"stranger{number}", "n1")))[1:])
+            reader, writer = await dial(peers[0])
+            writer.write(encode_frame(b"no msgpack"))
+            await wait_hung_up(reader, writer)
+
+        assert caplog.text.count("peer connection closed") == 1
+        assert len(peers[0].transport._refused) <= 2
+
+    with_peers(test, started=1)
+
+
+# A second dial would leave a connection that the test does not close.
+NO_REDIAL = {"reconnect_min_s": 1000.0, "reconnect_max_s": 1000.0}
+
+
+def test_a_peer_that_answers_a_hello_with_something_else_is_hung_up_on() -> None:
+    async def test(peer: Peer, streams: Streams) -> None:
+        reader, writer = await streams.get()
+        await receive(reader)
+        writer.write(encode_frame(encode(Vote(1))))
+
+        await wait_hung_up(reader, writer)
+        assert peer.events.empty()
+
+    with_silent_peer(test, **NO_REDIAL)
+
+
+def test_a_peer_that_does_not_read_is_disconnected(caplog: pytest.LogCaptureFixture) -> None:
+    async def test(peer: Peer, streams: Streams) -> None:
+        _, writer = await streams.get()
+        writer.write(encode_frame(encode(HelloReply(""))))
+        await peer.wait_event("connected", "n2")
+        entries = AppendEntries(1, 1, 1, 1, [LogEntry(2, 1, bytes(1 << 20))])
+
+        for _ in range(200):
+            peer.transport.send("n2", entries)
+
+        await peer.wait_event("disconnected", "n2")
+        assert caplog.text.count("peer does not read") == 1
+        writer.close()
+
+    with_silent_peer(test, **NO_REDIAL)

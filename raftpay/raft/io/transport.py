@@ -232,6 +232,8 @@ class _Dialler:
         # While a connection attempt waits for the peer's reply: its timeout, and the time at which it began.
         self._waiting: asyncio.Timeout | None = None
         self._dialled_s = 0.0
+        # The connection of the latest attempt, and the futures for the peer's reply on it and for its end.
+        self._attempt: _Connection | None = None
         self._accepted: asyncio.Future[HelloReply] | None = None
         self._ended: asyncio.Future[None] | None = None
         # The peer's latest reason for refusing us.
@@ -262,6 +264,7 @@ class _Dialler:
         loop = asyncio.get_running_loop()
         self._accepted, self._ended = loop.create_future(), loop.create_future()
         connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, throttle=self._unauthenticated)
+        self._attempt = connection
         # Dial from the address that we listen on, because firewalls and operators know this node by it.
         own_host, _ = split_address(self._options.own_address)
         tls = None if self._options.tls is None else self._options.tls.call(self._peer)
@@ -307,6 +310,8 @@ class _Dialler:
         self._accepted.set_result(message)
 
     def _on_lost(self, connection: _Connection) -> None:
+        if connection is not self._attempt:
+            return  # The end of a connection that we closed may be reported after the next attempt has begun.
         if self._accepted is not None and not self._accepted.done():
             self._accepted.set_exception(ConnectionResetError("closed during the hello"))
             # Read the exception, so that asyncio does not log it if nobody awaits this future any more.
