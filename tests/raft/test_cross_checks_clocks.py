@@ -134,3 +134,12 @@ def test_no_time_is_further_than_its_reach_from_the_clocks_of_a_majority() -> No
 
     assert time is not None
     assert 8 - 5 <= time <= 0 + 5
+
+
+@pytest.mark.parametrize("sent_ns", [0, 101 * S], ids=["without a time", "from before a reboot"])
+def test_an_answer_to_a_heartbeat_that_this_clock_cannot_have_sent_proves_nothing(sent_ns: int) -> None:
+    machine = Machine()
+
+    machine.clocks.answered("n2", sent_ns, 1000 * S)
+
+    assert "n2" not in machine.clocks.offsets_ns()

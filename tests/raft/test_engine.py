@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.errors import EngineStoppedError, NotLeaderError
+from raftpay.errors import EngineStoppedError, NotLeaderError, ProtocolError
 from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER, SMALL_BACKLOG_BYTES
 from raftpay.raft.log import REGULAR
 from raftpay.raft.messages import (
@@ -10,10 +10,12 @@ from raftpay.raft.messages import (
     AppendReply,
     Heartbeat,
     HeartbeatReply,
+    HelloReply,
     LogEntry,
     Message,
     PreVoteReply,
     RequestVote,
+    TimeoutNow,
     Vote,
 )
 from raftpay.storage.hard_state import HardStateFile
@@ -585,3 +587,34 @@ def test_5_4_2_a_majority_for_an_entry_of_an_earlier_term_does_not_count_as_comm
 
     assert engine.replication.quorum_index() == old_index > engine.commit_index
     assert engine.replication.committed() == 0
+
+
+@pytest.mark.parametrize(
+    ("message", "reason"),
+    [(Heartbeat(1, 1, 1, 1), "two nodes were elected in one term"), (HelloReply(""), "passed a HelloReply")],
+)
+def test_a_message_that_cannot_exist_stops_the_leader(lab: Lab, message: Message, reason: str) -> None:
+    engine = lab.elect("n1")
+
+    with pytest.raises(EngineStoppedError, match=reason):
+        engine.receive("n2", message)
+
+
+def test_5_3_entries_with_a_gap_are_refused(lab: Lab) -> None:
+    leader, follower = lab.elect("n1"), lab.members["n2"].engine
+    last, term = leader.last_index, leader.term
+
+    with pytest.raises(ProtocolError, match=f"entry {last + 2} follows entry {last}"):
+        follower.receive("n1", AppendEntries(term, last, last, term, [LogEntry(last + 2, term, REGULAR + b"x")]))
+
+    assert follower.last_index == last
+
+
+@pytest.mark.parametrize(("sender", "term"), [("n3", 1), ("n1", 0)])
+def test_only_the_leader_of_this_term_can_hand_over(lab: Lab, sender: str, term: int) -> None:
+    lab.elect("n1")
+    follower = lab.members["n2"].engine
+
+    follower.receive(sender, TimeoutNow(term))
+
+    assert (follower.role, follower.term, follower.leader) == (FOLLOWER, 1, "n1")

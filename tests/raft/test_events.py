@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftpay.raft.events import BURST_LINES, LINES_PER_S
+from raftpay.raft.events import BURST_LINES, LINES_PER_S, RaftEventLog
 from raftpay.raft.messages import RequestVote
 from tests.raft.engine_group import FREQUENT, Clock, Lab
 
@@ -143,3 +143,14 @@ def test_a_flood_of_events_is_counted_instead_of_logged(taken: Taken, lab: Lab) 
     lab.clock.now_s += 1 / LINES_PER_S
     engine.receive("n2", RequestVote(0, 1, 0))
     assert taken() == ["refuses n2 its vote: the log of n2 is behind (900 earlier events were not logged)"]
+
+
+def test_a_node_without_a_leader_does_not_remember_its_lines_for_ever(taken: Taken, lab: Lab) -> None:
+    events = RaftEventLog(lab.members["n1"].engine.state, lab.members["n1"].journal)
+    others = [f"refuses n2 in term {term}" for term in range(80)]
+    taken()
+
+    for text in ("waits", "waits", *others, "waits"):
+        events.note_once("refusal", text)
+
+    assert taken() == ["waits", *others, "waits"]

@@ -2,9 +2,11 @@
 
 import pytest
 
-from raftpay.raft.io.file_transfer import TIMEOUT_S, FileTransfers, entry_name
+from raftpay.errors import ProtocolError, StorageError
+from raftpay.raft.io.file_transfer import TIMEOUT_S, FileTransfers, entry_name, write_chunk
 from raftpay.raft.messages import FileChunk, FileFetch, Message
 from raftpay.raft.state_machine import SnapshotOptions
+from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay_lab.sim.world.disk import SimDisk
 
@@ -145,3 +147,43 @@ def test_a_file_that_became_shorter_is_asked_of_the_next_peer() -> None:
     peers.deliver()
 
     assert (bytes(data), givers) == (CONTENT, ["n3"])
+
+
+def test_a_fetch_without_peers_ends_at_once() -> None:
+    peers = Peers("n1")
+
+    assert peers.fetch("n1") == (b"", [None])
+    assert peers.files["n1"].downloads == []
+
+
+def test_an_empty_chunk_within_a_file_breaks_the_protocol() -> None:
+    """The download would wait for ever for bytes that it has asked for already."""
+    peers = Peers("n1", "n2")
+    peers.fetch("n1")
+
+    with pytest.raises(ProtocolError, match="a chunk of 0 bytes at 0 of 250"):
+        peers.files["n1"].received("n2", FileChunk(NAME, 0, 250, b""))
+
+
+def test_a_download_that_begins_again_keeps_nothing_of_the_first_attempt() -> None:
+    disk = SimDisk()
+    write_chunk(disk, "part", b"a longer copy", 0)
+
+    write_chunk(disk, "part", b"short", 0)
+
+    assert read_whole(disk, "part") == b"short"
+
+
+def test_a_file_that_cannot_be_opened_is_withheld_but_not_reported_as_damaged(monkeypatch) -> None:
+    peers, damaged = Peers("n1", "n2"), list[str]()
+    peers.give("n2")
+    peers.files["n2"].on_damaged.append(damaged.append)
+
+    def refuse(name: str):
+        raise StorageError(f"opening {name}: Too many open files")
+
+    monkeypatch.setattr(peers.disks["n2"], "open", refuse)
+    _, givers = peers.fetch("n1")
+    peers.deliver()
+
+    assert (givers, damaged) == ([None], [])

@@ -134,3 +134,21 @@ def test_an_early_snapshot_that_has_filled_the_disk_is_not_tried_again_before_th
     lab.disks["n3"].capacity_bytes = PLENTY_BYTES
     write(lab, 60)
     assert snapshots.index > 0
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_node_that_cannot_save_a_new_term_leads_only_once_it_can(clock, size: int) -> None:
+    lab = Lab(clock, size=size)
+    engine = lab.members["n1"].engine
+    lab.disks["n1"].open("reserve").truncate(0)
+    fill(lab, "n1")
+    clock.now_s += engine.options.election_timeout_max_s + 0.01
+
+    lab.tick("n1")
+    lab.settle_pair("n1", "n2")
+
+    assert (lab.leader(), engine.term) == (None, 0)
+    assert engine.elections.deadline_s > clock.now_s + engine.options.election_timeout_max_s
+    lab.disks["n1"].capacity_bytes = PLENTY_BYTES
+    lab.run_s(3, step_s=0.1)
+    assert lab.leader() is not None

@@ -4,10 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftpay.errors import MembershipError
 from raftpay.raft import handover
 from raftpay.raft.handover import Handover, TargetComparison
 from raftpay.raft.messages import HealthStats, TargetAccess
 from raftpay.raft.rules.history_copies import HistoryCopies
+from tests.raft.test_member_changes import add
+from tests.raft.test_spares import cluster
 
 
 def test_every_follower_is_asked_in_turn(monkeypatch) -> None:
@@ -75,3 +78,27 @@ def test_a_peer_is_better_only_if_it_keeps_passing_probes_while_the_leader_does_
         is_better.append(comparison.better_peers(access, {"n2": health}) == ["n2"])
 
     assert next((second for second, is_so in enumerate(is_better) if is_so), None) == first_second
+
+
+def test_an_operator_is_told_why_a_node_cannot_take_over(clock) -> None:
+    lab = cluster(clock, size=4)
+    engine = lab.members["n1"].engine
+    add(lab, "n6")
+    lab.settle()
+    lab.kill("n4")
+    engine.membership.history.note("n3", 0)
+    engine.membership.history.note("n2", None)  # Its release does not report its history.
+    leader = Handover(engine, None, None, None, None)
+    reasons = {
+        "n3": "is still fetching history",
+        "n4": "is not connected",
+        "n5": "is a spare",
+        "n6": "is a learner",
+        "n7": "is not a member",
+    }
+
+    for name, reason in reasons.items():
+        with pytest.raises(MembershipError, match=f"{name} {reason}"):
+            leader.check_successor(name)
+    for name in ("n1", "n2"):
+        leader.check_successor(name)

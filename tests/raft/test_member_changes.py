@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftpay.errors import MembershipError, NotLeaderError
-from raftpay.raft.configurations import decode_members, new_member
+from raftpay.errors import MembershipError, NotLeaderError, ProtocolError
+from raftpay.raft.configurations import VOTERS_MAX, decode_members, new_member, with_member
 from raftpay.raft.engine import FOLLOWER, LEADER
 from raftpay.raft.io.transport import refusal
 from raftpay.raft.messages import AppendReply, Vote
@@ -468,3 +468,19 @@ def test_a_learner_leads_if_its_newer_log_keeps_every_voter_from_winning(lab: La
     assert lab.leader() == "n4"
     assert lab.acknowledged == [b"before", b"after"]
     assert voters(lab, "n2") == ["n1", "n2", "n3", "n4"]
+
+
+def test_a_cluster_of_the_largest_size_takes_only_a_replacement_for_a_member() -> None:
+    full = {f"n{number}": new_member(f"n{number}:1", f"n{number}:2") for number in range(VOTERS_MAX)}
+
+    with pytest.raises(MembershipError, match="is the maximum; remove one first"):
+        with_member(full, "new", new_member("new:1", "new:2"))
+    with pytest.raises(MembershipError, match="stranger is not a member"):
+        with_member(full, "new", new_member("new:1", "new:2", replaces="stranger"))
+    assert "new" in with_member(full, "new", new_member("new:1", "new:2", replaces="n1"))
+
+
+@pytest.mark.parametrize("data", [b"", b"\x81\xa2n1\x07", b"\x81\xa1\xff\x90"])
+def test_a_configuration_that_cannot_be_read_is_an_error_of_the_protocol(data: bytes) -> None:
+    with pytest.raises(ProtocolError, match="cannot be read"):
+        decode_members(data)

@@ -445,3 +445,20 @@ def test_every_member_learns_how_the_others_run_and_followers_measure_each_other
         assert set(leader.raft.retransmits()) == {one, other}
 
     with_group(tmp_path, test)
+
+
+def test_a_node_that_has_failed_sends_and_confirms_nothing(tmp_path: Path) -> None:
+    async def test(group: Group) -> None:
+        raft = (await group.leader()).raft
+
+        raft.fail(UnreadableError("a sector is gone"))
+
+        sent_bytes = raft._transport.sent_bytes
+        raft.keep_alive()
+        with pytest.raises(NotLeaderError):
+            raft.bootstrap(group.members)
+        with pytest.raises(NotLeaderError):
+            await raft.read_barrier()
+        assert raft._transport.sent_bytes == sent_bytes
+
+    with_group(tmp_path, test)

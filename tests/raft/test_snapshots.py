@@ -4,6 +4,7 @@ import copy
 import hashlib
 import random
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 import pytest
 from msgspec import structs
@@ -20,7 +21,16 @@ from raftpay.raft.messages import FileFetch, Heartbeat, SnapshotOffer, decode, e
 from raftpay.raft.state_machine import RETRY_S, SnapshotOptions
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.background import Steps
-from raftpay.storage.snapshots import SnapshotInfo, SnapshotResult, SnapshotStore, StateFile, encode_list, part_name
+from raftpay.storage.snapshots import (
+    SnapshotInfo,
+    SnapshotResult,
+    SnapshotStore,
+    StateFile,
+    encode_list,
+    part_name,
+    snapshot_name,
+)
+from raftpay.storage.table_files import table_name
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.raft.engine_group import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once
 
@@ -927,3 +937,136 @@ def test_a_snapshot_that_is_nearly_due_is_taken_when_the_state_has_shrunk(
     write(lab, 1)
 
     assert (snapshots.index > 0) == is_taken
+
+
+def fail_next_fsync(lab: Lab, once_exists: str, error: StorageError) -> None:
+    """Fail the first change to the disk in the first background work that finds this file on n3."""
+
+    def run(steps: Steps, done: Callable[[StorageError | None], None]) -> None:
+        if lab.disks["n3"].exists(once_exists):
+            lab.disks["n3"].interrupt(0, error)
+            lab.run_steps = run_at_once
+        run_at_once(steps, done)
+
+    lab.run_steps = run
+
+
+FETCHED = [pytest.param(part_name(SEALED.digest), id="history"), pytest.param(SEALED.name, id="snapshot")]
+
+
+@pytest.mark.parametrize("once_exists", FETCHED)
+def test_a_follower_whose_fsync_of_a_fetched_file_finds_no_room_tries_again_later(sealed: Lab, once_exists) -> None:
+    fail_next_fsync(sealed, once_exists, DiskFullError("no room"))
+    follower = sealed.members["n3"]
+
+    sealed.run_s(1, step_s=0.1)
+    assert (follower.engine.is_full, follower.snapshots.fetcher.offer) == (True, None)
+
+    sealed.run_s(RETRY_S + 1, step_s=0.1)
+    assert follower.applied == sealed.members["n1"].applied
+
+
+@pytest.mark.parametrize("once_exists", FETCHED)
+def test_a_follower_whose_fsync_of_a_fetched_file_fails_stops(sealed: Lab, once_exists) -> None:
+    fail_next_fsync(sealed, once_exists, StorageError("Input/output error"))
+
+    with pytest.raises(StorageError, match="Input/output error"):
+        sealed.run_s(1)
+
+
+def test_the_files_of_a_snapshot_that_was_abandoned_while_it_was_read_are_not_fetched(sealed: Lab) -> None:
+    fetcher, waiting = sealed.members["n3"].snapshots.fetcher, []
+    sealed.run_steps = lambda steps, done: waiting.append((steps, done))
+    sealed.run_s(0.5)
+    assert fetcher.is_reading
+
+    fetcher.abandon()
+    run_at_once(*waiting.pop())
+
+    assert (fetcher.is_reading, fetcher.downloads) == (False, [])
+
+
+def test_7_a_newer_offer_of_the_same_leader_replaces_the_download_in_progress(lab: Lab) -> None:
+    fetch_a_part(lab)
+    fetcher = lab.members["n3"].snapshots.fetcher
+    newer = structs.replace(fetcher.offer, index=fetcher.offer.index + 1, digest=bytes(32))
+
+    fetcher.offered("n1", newer)
+
+    assert fetcher.offer == newer
+    assert [one.name for one in fetcher.files.downloads] == [snapshot_name(newer.index, newer.snapshot_term)]
+
+
+def test_7_a_leader_installs_no_snapshot_that_arrives_after_its_election(lab: Lab) -> None:
+    engine = lab.elect("n1")
+    write(lab, 30)
+    newest, last_index = newest_of_leader(lab), engine.last_index
+    late = replace(newest, header=structs.replace(newest.header, index=last_index + 5))
+
+    assert not engine.install(late, lambda: pytest.fail("the state was replaced"))
+    assert engine.last_index == last_index
+
+
+def test_a_corrupt_entry_that_a_snapshot_covers_needs_no_new_one(lab: Lab) -> None:
+    lab.elect("n1")
+    write(lab, 30)
+    snapshots = lab.members["n1"].snapshots
+
+    snapshots.compact_past(snapshots.index)
+
+    assert (snapshots.is_wanted, snapshots.has_gap) == (False, False)
+
+
+def test_a_snapshot_that_a_peer_doubts_is_kept_if_it_is_intact(lab: Lab) -> None:
+    lab.elect("n1")
+    write(lab, 30)
+    snapshots, newest = lab.members["n1"].snapshots, newest_of_leader(lab)
+
+    snapshots.doubt(newest.name)
+
+    assert (snapshots.store.newest, snapshots.is_wanted) == (newest, False)
+
+
+TABLE = StateFile(table_name("balances", bytes(32)), 1, bytes(32))
+
+
+def take_snapshot(lab: Lab) -> None:
+    lab.propose(b"entry %d" % len(lab.acknowledged))
+    lab.settle()
+    lab.members["n1"].snapshots.request("a test needs it")
+    lab.tick("n1")
+
+
+def check_snapshot(lab: Lab) -> None:
+    lab.members["n1"].snapshots.doubt(newest_of_leader(lab).name)
+
+
+def sweep_table_files(lab: Lab) -> None:
+    lab.disks["n1"].create(TABLE.name)
+    lab.members["n1"].snapshots.store.is_sweep_due = True
+    lab.tick("n1")
+
+
+@pytest.mark.parametrize("work", [take_snapshot, check_snapshot, sweep_table_files])
+def test_a_disk_error_in_the_work_on_snapshots_stops_the_node(lab: Lab, work: Callable[[Lab], None]) -> None:
+    lab.elect("n1")
+    take_snapshot(lab)
+    lab.run_steps = lambda _steps, done: done(StorageError("Input/output error"))
+
+    with pytest.raises(StorageError, match="Input/output error"):
+        work(lab)
+
+
+def test_a_snapshot_that_was_built_on_a_damaged_table_file_is_replaced(lab: Lab, monkeypatch) -> None:
+    engine = lab.elect("n1")
+    take_snapshot(lab)
+    snapshots, intact = lab.members["n1"].snapshots, newest_of_leader(lab)
+    snapshots.store.tables.damaged.add(TABLE.name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ListImage, "files", (TABLE,))
+        take_snapshot(lab)
+    assert (snapshots.store.newest, snapshots.is_wanted) == (intact, True)
+
+    lab.tick("n1")
+    assert (snapshots.index, snapshots.table_files()) == (engine.applied_index, {})

@@ -56,6 +56,27 @@ def half_replaced(clock):
     return lab
 
 
+def test_a_new_spare_needs_a_zone_if_all_members_have_one(clock):
+    changes = leader(cluster(clock, zones="abca")).changes
+
+    with pytest.raises(MembershipError, match="n5 needs one too: add --zone"):
+        changes.add("n5", new_member("n5:1", "n5:2", is_spare=True), nothing)
+
+
+def test_a_member_that_may_have_the_last_copy_of_the_history_is_not_removed(clock):
+    lab = cluster(clock)
+    engine = leader(lab)
+    engine.membership.history.is_partial = True
+    engine.membership.history.note("n4", engine.applied_index)
+
+    with pytest.raises(MembershipError, match="n4 may have the last copy of some history"):
+        engine.changes.remove("n4", nothing)
+
+    engine.membership.history.note("n2", engine.applied_index)
+    engine.changes.remove("n4", nothing)
+    assert members(lab, "n1") == FIRST
+
+
 def test_a_spare_has_the_log_and_no_vote(clock):
     lab = cluster(clock)
     wait(lab, 1)
