@@ -627,3 +627,23 @@ def test_a_hold_whose_deadline_could_overflow_is_left_to_python(node):
 
     assert node.kept.lookup_transfers(["hold"]) != [None]
     assert node.quick.transfers(["hold"], "") is None
+
+
+def test_a_limited_callers_lookup_of_a_payment_file_is_left_to_python(node):
+    node.apply(CreateAccounts([Account(name, "EUR") for name in ("a", FILES_ACCOUNT)]))
+    node.apply(CreateTransfers([Transfer("file", FILES_ACCOUNT, "a", 1)]))
+
+    assert encoded(node.quick.transfers(["file"], "")) == looked_up(node, ["file"])
+    assert node.quick.transfers(["file"], "a") is None
+
+
+def test_the_refunds_of_an_old_payment_are_known_before_version_4_too(node):
+    others = [Transfer(f"t{number}", "a", "b", 1) for number in range(50)]
+    node.apply(CreateAccounts([Account(name, "EUR") for name in "ab"]), version=3)
+    node.apply(CreateTransfers([Transfer("paid", "a", "b", 9), Transfer.refund("r", "paid", 4), *others]), version=3)
+    node.seal()
+    node.apply(CreateTransfers([]), version=3)
+    node.open_files()
+
+    assert node.ledger.lookup_transfers(["paid"])[0].refunded == 4
+    assert encoded(node.quick.transfers(["paid"], "")) == looked_up(node, ["paid"])

@@ -184,3 +184,14 @@ def test_an_old_chain_of_accounts_is_one_page_that_is_built_in_slices(monkeypatc
     assert len(list(changes_after(ledger, ChangesRequest("start", 1), Epoch(), 7))) >= 10
     assert [one.account_id for one in page(ledger, limit=1).items] == [one.id for one in opened]
     assert [one.account_id for one in page(ledger, read(ledger)[4].cursor, 1).items] == [one.id for one in opened[5:]]
+
+
+def test_an_account_that_was_opened_after_the_switch_follows_all_older_transfers():
+    ledger = Ledger()
+    ledger.apply(Command(100, [ACCOUNTS]), version=OLD)
+    paid = [Transfer(f"t{n}", "a", "shop:1", 1) for n in range(2)]
+    ledger.apply(Command(200, [CreateTransfers(paid)]), version=OLD)
+    imported = Account("new", "EUR", flags=AccountFlag.IMPORTED, timestamp=150)
+    ledger.apply(Command(300, [CreateAccounts([imported])]), version=NEW)
+
+    assert [one.kind for one in read(ledger, limit=1)][3:] == ["transfer.made", "transfer.made", "account.opened"]

@@ -1,5 +1,6 @@
 """The compiled part of the ledger. The other tests of this room use it, too, unless RAFTPAY_PURE is set."""
 
+import os
 from array import array
 from datetime import date
 from itertools import compress, groupby, product
@@ -503,3 +504,13 @@ def test_the_requests_of_an_unlimited_caller_are_not_screened() -> None:
 
 def test_a_module_without_its_source_is_taken_as_current() -> None:
     assert native.is_current("installed_without_source", 0)
+
+
+def test_the_thread_that_syncs_raises_if_its_orders_end_without_a_stop() -> None:
+    orders, other_end = os.pipe()
+    os.close(other_end)
+    try:
+        with pytest.raises(BrokenPipeError, match="syncs the journal"):
+            native.syncing.serve_syncs(orders, -1)
+    finally:
+        os.close(orders)

@@ -333,3 +333,11 @@ def test_a_search_for_value_dates_goes_on_where_it_ran_out_of_steps(monkeypatch)
     pair.send(*(Transfer(f"t{n}", "bank", "c", 1, value_date=days.date_of(FIRST_DAY - 40 * n)) for n in range(1, 6)))
 
     assert pair.statement(ValueQuery("c")) == ["t5", "t4", "t3", "t2", "t1"]
+
+
+def test_the_steps_of_a_payment_are_followed_only_so_far(monkeypatch):
+    monkeypatch.setattr("raftpay.ledger.query.transfer_status.RELATED_MAX", 2)
+    pair = opened()
+    pair.send(Transfer("t0", "c", "bank", 9), *(Transfer.refund(f"t{n + 1}", f"t{n}", 9) for n in range(4)))
+
+    assert [one.id for one in run_slices(pair.ledger.queries.related_transfers("t4"))] == ["t2", "t3"]

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from raftpay import native
 from raftpay.ledger import (
     Account,
     AccountQuery,
@@ -582,3 +583,40 @@ def test_the_reason_of_a_refusal_is_found_while_a_retry_recalls_its_id(monkeypat
 
     assert pair.send(refused) == [result("id_already_failed")]
     assert run_slices(lookup) == [result("credit_account_not_found")]
+
+
+def test_an_image_from_before_version_4_keeps_the_open_holds_of_dropped_blocks() -> None:
+    sealed = SealedInMemory()
+    ledger, restored = Ledger(sealed, sizes=SIZES), Ledger(sealed, sizes=SIZES)
+    holds = [Transfer(f"h{number}", "a", "b", 1, flags=PENDING) for number in range(40)]
+    voids = [Transfer(f"v{number}", "", "", 1, flags=VOID, target_id=f"h{number}") for number in range(2, 40)]
+    accounts = CreateAccounts([Account(name, "EUR") for name in "ab"])
+    ledger.apply(Command(1, [accounts, CreateTransfers(holds + voids)]), version=3)
+    (segment,) = ledger.segments()
+    sealed.seal(segment.rows())
+    ledger.drop_before(1)
+    ledger.apply(Command(ledger.time + 1, []), version=3)
+
+    restored.load(ledger.snapshot().chunks())()
+
+    assert [hold.pending_status for hold in restored.lookup_transfers(["h0", "h1", "h2"])] == [
+        "pending",
+        "pending",
+        "voided",
+    ]
+    assert (restored.pending_count, restored.state_digest()) == (2, ledger.state_digest())
+
+
+@pytest.mark.parametrize("is_compiled", [native.IS_COMPILED, False])
+def test_a_command_releases_a_limited_number_of_holds(is_compiled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
+    for module in ("ledger", "tables.ledger_tables"):
+        monkeypatch.setattr(f"raftpay.ledger.{module}.EXPIRIES_PER_COMMAND_MAX", 3)
+    pair, left = Pair(), []
+    pair.send(*(Transfer(f"h{number}", "a", "b", 1, flags=PENDING, timeout_s=1) for number in range(7)))
+
+    for _ in range(3):
+        pair.send(after_s=2)
+        left.append(pair.dropping.pending_count)
+
+    assert left == [4, 1, 0]

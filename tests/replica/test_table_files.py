@@ -346,3 +346,16 @@ def test_lookups_keep_only_as_many_files_open_as_the_node_can_spare(tmp_path: Pa
 
         assert [record and record.reference for record in found] == [one.reference for one in accounts]
         assert len(os.listdir("/dev/fd")) - before < 16
+
+
+def test_many_details_in_files_are_read_in_slices_and_can_be_measured() -> None:
+    node = Node()
+    node.open_accounts(150)
+    node.snapshot()
+    node.restart()
+    details, plain = (ledger.tables.accounts.details for ledger in (node.replica.ledger, node.plain))
+
+    assert details.has_files
+    assert None in list(details.read(range(150)))
+    assert run_slices(details.read(range(150))) == run_slices(plain.read(range(150)))
+    assert details.metadata_bytes(7, 145) == plain.metadata_bytes(7, 145) > 0
