@@ -8,8 +8,11 @@ from raftpay.errors import MembershipError
 from raftpay.raft import handover
 from raftpay.raft.handover import Handover, TargetComparison
 from raftpay.raft.messages import HealthStats, TargetAccess
+from raftpay.raft.node_health import StepAsidePolicy
 from raftpay.raft.rules.history_copies import HistoryCopies
+from raftpay.raft.state_machine import RETRY_S
 from tests.raft.test_member_changes import add
+from tests.raft.test_snapshots import doubt_ledger, write
 from tests.raft.test_spares import cluster
 
 
@@ -102,3 +105,33 @@ def test_an_operator_is_told_why_a_node_cannot_take_over(clock) -> None:
             leader.check_successor(name)
     for name in ("n1", "n2"):
         leader.check_successor(name)
+
+
+@pytest.mark.parametrize(("intact", "expected"), [("n3", "n3"), (None, "n1")])
+def test_a_leader_that_has_lost_files_hands_over_only_to_a_node_that_has_not(lab, intact, expected) -> None:
+    peers = {name: HealthStats(has_lost_files=name != intact) for name in ("n2", "n3")}
+    health = SimpleNamespace(own=HealthStats(has_lost_files=True), peers=peers)
+    leader = Handover(lab.elect("n1"), None, lambda _lacking_max: ["n2", "n3"], health, StepAsidePolicy("n1", 8.0))
+    leader.tick()
+
+    for _ in range(2):
+        leader.hand_over_if_stuck()
+    lab.settle()
+
+    assert lab.leader() == expected
+
+
+def test_leadership_rotates_while_ledgers_differ_but_leaves_time_to_fetch_a_snapshot(lab) -> None:
+    leader = Handover(lab.elect("n1"), None, lambda _lacking_max: ["n2"], None, StepAsidePolicy("n1", 8.0))
+    write(lab, 1)
+    lab.kill("n3")
+    doubt_ledger(lab)
+    leaders = []
+
+    for seconds in (0, RETRY_S, 1.5):
+        lab.run_s(seconds, step_s=0.1)
+        leader.tick()
+        lab.settle()
+        leaders.append(lab.leader())
+
+    assert leaders == ["n1", "n1", "n2"]
