@@ -39,7 +39,13 @@ _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
 
 
 def token_of(request: HttpRequest) -> str:
-    found = _BEARER.fullmatch(request.headers.get(hdrs.AUTHORIZATION, ""))
+    return _token_in(request.headers.get(hdrs.AUTHORIZATION, ""))
+
+
+@lru_cache(maxsize=256)
+def _token_in(header: str) -> str:
+    """Return the token in an Authorization header. This says nothing about whether the token is valid."""
+    found = _BEARER.fullmatch(header)
     if found is None:
         raise problem("token", "expected the header `Authorization: Bearer TOKEN`. `raftpay access add` makes a token")
     return found[1]

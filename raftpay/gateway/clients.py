@@ -73,9 +73,9 @@ class ClientPool:
 
     def try_get(self, token: str, lineage: int | None, *, repeats: bool = False) -> RecordClient | None:
         """Return the cached client for this token and lineage, or None if there is none."""
-        client = self._clients.get((token, lineage, repeats))
+        client = self._clients.get(key := (token, lineage, repeats))
         if client is not None:
-            self._clients.move_to_end((token, lineage, repeats))
+            self._clients.move_to_end(key)
         return client
 
     def reader(self, token: str) -> RecordClient:
