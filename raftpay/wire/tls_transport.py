@@ -231,7 +231,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         assert self._below is not None
         if self._below.is_closing():
             return
-        left = memoryview(data)
+        # Slicing short data costs less than making views of it.
+        left = data if len(data) <= _RECORD_BYTES else memoryview(data)
         try:
             while left:
                 left = left[self._tls.write(left[:_WRITE_BYTES]) :]
