@@ -4,6 +4,7 @@ Concurrent writes are delayed briefly to form larger batches. If a node returns 
 caller must look it up.
 """
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, Generic, cast
@@ -17,7 +18,7 @@ from raftpay.client.creation import check_known
 from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
 from raftpay.client.reports import check_closed
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
-from raftpay.errors import ProtocolError
+from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import (
     Account,
     AccountRecord,
@@ -48,6 +49,8 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 
 # A ledger record together with the decimals of its currencies, or None if the node returned no record.
 RecordWithUnits = tuple[Record, dict[str, int]] | None
+# At most this many lookups of one account become one call. Even the longest ids then fit into SHARED_BYTES_MAX.
+_GATHERED_MAX: Final = 32
 
 
 class _CreateReply(Struct, Generic[Record], array_like=True, frozen=True):
@@ -148,10 +151,37 @@ class RecordClient(AsyncClient):
         accounts._outcomes = partial(_outcomes_of, accounts.kind.results)
         transfers._outcomes = partial(_outcomes_of, transfers.kind.results)
         transactions._outcomes = _TransactionsWithRecords
+        # The account ids of the next call to `lookup_accounts`, which has not begun. `_lookup` is the task for it.
+        self._gathered: list[str] = []
 
     def _open_session(self) -> ClientSession:
         # A gateway's client stays in one process and on one loop. Checking that costs each call two system calls.
         return self._session or super()._open_session()
+
+    async def lookup_account(self, id_: str) -> AccountRecord | None:
+        """Look up an account in one call with the others that are asked for in this turn of the event loop.
+
+        Cancelling one caller cancels the others too. A gateway cancels requests only when it stops, and then all.
+        """
+        if not 0 < len(self._gathered) < _GATHERED_MAX:
+            self._gathered = []
+            self._lookup = asyncio.create_task(self._look_up_gathered(self._gathered))
+        ids = self._gathered
+        place = len(ids)
+        ids.append(id_)
+        try:
+            return (await self._lookup)[place]
+        except Rejected:
+            if len(ids) == 1:
+                raise
+        # The cause may be another caller's id, which the token may not read, or the size of the whole reply.
+        return (await self.lookup_accounts([id_]))[0]
+
+    async def _look_up_gathered(self, ids: list[str]) -> list[AccountRecord | None]:
+        # No id joins a call that has begun, so a lookup sees all earlier writes.
+        if ids is self._gathered:
+            self._gathered = []
+        return await self.lookup_accounts(ids)
 
     async def balance_with_currency(self, account_id: str, time: int) -> tuple[BalanceRecord | None, str]:
         """Return what `balance_at` does, and the account's currency. That is "" if the node did not include it."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from raftpay import Account, Transaction, Transfer, TransferFlag
+from raftpay import Account, Rejected, Transaction, Transfer, TransferFlag
 from raftpay.client import record_client
 from raftpay.client.connection import Connection
 from raftpay.client.retries import RetryState
@@ -180,6 +180,25 @@ def test_concurrent_writes_of_each_kind_share_a_request_and_get_their_own_record
             assert [one and one[0].legs for one in heard] == [one and one.legs for one in found]
 
     asyncio.run(main())
+
+
+def test_each_of_the_lookups_in_one_turn_gets_what_it_would_get_alone(secure_cluster, secure, admin):
+    web, own = payer(secure, admin, is_limited=True)
+    ids = [f"{own}a", f"{own}none", f"{own}b"] * 25
+    ids.insert(40, "outside")
+
+    async def main():
+        nodes_ca = server.nodes_ca_of(secure_cluster.config.certificate)
+        async with record_client.RecordClient(
+            secure_cluster.addresses, certificate=nodes_ca, token=web.token
+        ) as client:
+            found = await asyncio.gather(*map(client.lookup_account, ids), return_exceptions=True)
+            return found, await client.lookup_account(f"{own}b")
+
+    found, later = asyncio.run(main())
+
+    assert isinstance(found.pop(40), Rejected)
+    assert [*found, later] == admin.lookup_accounts([*ids[:40], *ids[41:], f"{own}b"])
 
 
 def test_a_record_that_is_too_long_for_an_echo_is_looked_up(secure, admin, trips):

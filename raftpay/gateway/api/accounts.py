@@ -87,9 +87,8 @@ async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
 @route("GET", "/v1/accounts/{id}", is_quick=True)
 async def get_account(call: ApiCall) -> AccountView:
     """Get an account with its balances."""
-    return await record_view(
-        call, AccountView.of, require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
-    )
+    record = require_record([await call.client.lookup_account(call.id)], "account", call.id)
+    return await record_view(call, AccountView.of, record)
 
 
 @route("PATCH", "/v1/accounts/{id}", roles=("payer", "controller"))
