@@ -147,7 +147,7 @@ class _Damage:
         self.hard_state = hard_state
         self.store = SnapshotStore.open(disk, options.journal.cluster_id)
         self.snapshots = [info for info in (self.store.newest, self.store.previous) if info is not None]
-        # The damaged files that the snapshots name.
+        # The damaged files that the snapshots name, and later also those for which a peer's snapshot was given up.
         self.files = _damaged_files(self.store, error)
         try:
             Journal.open(disk, options.journal).close()
@@ -334,6 +334,8 @@ class _Fetcher:
                 return True
             for file in first_to_fetch(lacking):
                 if file in fetched or not await self._fetch_file(file):
+                    if file not in self._damage.files:
+                        self._damage.files.append(file)
                     return False
                 fetched.add(file)
 

@@ -15,8 +15,10 @@ from raftpay.storage.snapshots import SnapshotResult
 from tests.server.cluster import STEADY, Cluster, run_scenario, until
 from tests.server.test_members import client_of, with_n4
 from tests.server.test_partial_history import PAID, compact, refilling
-from tests.server.test_scrubbing import RunCluster
+from tests.server.test_scrubbing import IDLE, RunCluster
 from tests.server.test_sealing import SIZES
+from tests.server.test_table_files import SIZES as TABLE_SIZES
+from tests.server.test_table_files import files_of, filled
 
 
 async def stop_and_lose_snapshots(cluster: Cluster, node: Node) -> None:
@@ -68,6 +70,23 @@ def test_a_node_that_knows_only_the_founders_also_needs_the_others_in_its_cluste
             await cluster.start("n4", "n1")
 
             assert cluster.nodes["n1"].replica.snapshots.newest.index == n4.replica.snapshots.newest.index
+
+    run_scenario(scenario)
+
+
+def test_a_node_without_a_snapshot_names_the_file_that_those_of_its_peers_lack(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, IDLE) as (cluster, _):
+            nodes, (follower, _) = list(cluster.nodes.values()), await cluster.followers()
+            for node in nodes:
+                await compact(node)
+            name = files_of(follower, "details")[0]
+            await stop_and_lose_snapshots(cluster, follower)
+            for node in nodes:
+                (node.node_config.data / name).unlink()
+
+            with pytest.raises(CorruptionError, match=f"If no node has {name}: copy"):
+                await cluster.start(follower.name, sizes=TABLE_SIZES)
 
     run_scenario(scenario)
 
