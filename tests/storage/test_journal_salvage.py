@@ -223,8 +223,8 @@ def test_a_torn_tail_behind_the_damage_is_dropped() -> None:
 
 @pytest.mark.parametrize(
     ("damaged", "snapshot", "first"),
-    [(2, EntryId(5, 2), 4), (5, EntryId(5, 2), 6), (8, EntryId(8, 4), 9), (7, EntryId(5, 3), 9)],
-    ids=["before it", "its last entry", "the last entry", "another log"],
+    [(2, EntryId(5, 2), 4), (5, EntryId(5, 2), 6), (8, EntryId(8, 4), 9), (7, EntryId(5, 3), 9), (4, EntryId(4, 3), 9)],
+    ids=["before it", "its last entry", "the last entry", "another log", "another log, by a later entry"],
 )
 def test_damage_that_a_snapshot_makes_obsolete_needs_no_peer(damaged: int, snapshot: EntryId, first: int) -> None:
     log = log_of(TERMS)
@@ -240,6 +240,30 @@ def test_a_journal_with_a_misplaced_entry_is_not_salvaged() -> None:
         overwrite(disk, SEGMENT, place(3), encode_record(journal._superblock.now.salt, 7, 2, 0, bytes(100)))
 
     assert not salvaged(disk).is_usable
+
+
+def test_a_journal_without_its_superblock_is_not_salvaged() -> None:
+    disk = disk_with(log_of(TERMS))
+    disk.lose("journal/marks")
+
+    assert not salvaged(disk).is_usable
+
+
+def test_a_journal_that_has_lost_the_segment_of_an_interrupted_truncation_is_not_salvaged() -> None:
+    disk = disk_with(log_of(TERMS))
+    with closing(Journal.open(disk, TINY)) as journal:
+        journal._superblock.store_durably(truncate_segment=1, truncate_offset=place(5), synced_index=4)
+    disk.lose(SEGMENT)
+
+    assert not salvaged(disk).is_usable
+
+
+def test_a_damaged_header_of_a_segment_needs_no_peer() -> None:
+    log = log_of(TERMS)
+    disk = disk_with(log)
+    disk.flip_bit(SEGMENT, 28)
+
+    assert (repair(disk, []), entries(disk)) == (None, log)
 
 
 def test_a_power_loss_at_any_step_leaves_the_old_journal_or_the_new_one() -> None:
