@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.takeover_records import with_checksum
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, Rejected, StorageError
 from raftpay.failover.auto_promotion import ArmingRecord, ArmingState, pause_promotion
@@ -59,6 +60,16 @@ def test_a_change_that_loses_the_race_sees_the_winner(record):
     assert record.change(changed) == DECIDED
 
 
+def test_a_change_gives_up_if_it_loses_every_race(record):
+    def changed(old):
+        record.try_follow(record.read()[0], ARMED)
+        return replace(old, paused_until_ns=7)
+
+    with pytest.raises(StorageError, match="keeps changing"):
+        record.change(changed)
+    assert record.read()[1] == ARMED
+
+
 def test_without_an_armed_standby_a_restore_only_reads(tmp_path):
     restore(tmp_path)
 
@@ -80,7 +91,16 @@ def test_a_mount_point_without_its_volume_takes_no_pause(tmp_path):
         pause(tmp_path)
 
 
-@pytest.mark.parametrize("damage", [lambda _: b"", lambda data: data[:-3], lambda data: data.replace(b"60", b"20")])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda _: b"",
+        lambda data: data[:-3],
+        lambda data: data.replace(b"60", b"20"),
+        lambda _: with_checksum(b'{"standby": "two"}'),
+        lambda _: with_checksum(b'{"by": "\xff"}'),
+    ],
+)
 def test_a_damaged_record_arms_nobody(record, tmp_path, damage):
     (path,) = (tmp_path / "promotion-pay").iterdir()
     path.write_bytes(damage(path.read_bytes()))

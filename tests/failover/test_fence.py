@@ -267,6 +267,22 @@ def test_a_hung_wait_for_the_backup_does_not_delay_the_polls(
     run_scenario(scenario)
 
 
+def test_a_wait_for_the_backup_fails_once_another_cluster_has_taken_over(run_cluster: RunCluster, target: Path) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            leader, _ = await begun(cluster, target)
+            index = leader.raft.applied_index
+            await leader.fence.wait_until_backed_up(index)
+            assert leader.fence.lease is None
+
+            SuccessorRecord(FolderStore(target), "test", leader.raft.bootstrap_id).claim(7)
+
+            with pytest.raises(StorageError, match="another cluster has taken over"):
+                await leader.fence.wait_until_backed_up(index)
+
+    run_scenario(scenario)
+
+
 def test_an_unopened_ledger_acknowledges_without_having_polled(run_cluster: RunCluster, target: Path) -> None:
     """It takes no payment and never polls, but an admin can revoke access that the restore has brought back."""
 

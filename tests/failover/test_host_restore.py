@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import load, render_local
+from raftpay.errors import ConfigError
+from raftpay.failover.host_restore import HostRestore
 from raftpay.failover.quorum_loss import make_plan
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
@@ -69,6 +72,14 @@ def test_all_hosts_get_one_cluster_and_a_host_that_is_restored_again_is_a_new_no
     assert (index, voters(members)) == (42, ["n2"])
     assert [member.incarnation for member in members.values()] == [0, found["n2"][3], 0]
     assert on_disk(file, "n3")[3] != found["n3"][3]
+
+
+def test_a_spare_is_not_the_first_host(file: Path) -> None:
+    config = load(file)
+    config = replace(config, nodes={**config.nodes, "n3": replace(config.node("n3"), spare=True)})
+
+    with pytest.raises(ConfigError, match="n3 is a spare: restore a voter first"):
+        HostRestore(config, "n3", None, is_copy=False, point="")
 
 
 def test_a_second_restore_without_the_ticket_is_another_cluster(file: Path, url: str) -> None:
