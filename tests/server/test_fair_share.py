@@ -202,6 +202,16 @@ def test_a_batch_that_would_take_too_long_to_decode_is_refused():
         check_create_transactions(encode([["t", [LEG], [[""]] * (ITEMS_MAX + 1)]]))
 
 
+@pytest.mark.parametrize("reference", ["", "x" * 200], ids=["short", "long"])
+def test_the_legs_of_a_request_are_limited_like_its_events(reference):
+    legs = [Transfer("", "alice", "bob", 1, reference=reference)] * 2
+    transactions = [Transaction(f"t{number}", legs) for number in range(4096)]
+
+    assert check_create_transactions(encode(transactions[1:])).event_count == 8190
+    with pytest.raises(TooLargeError, match="found 8192 legs, expected at most 8190"):
+        check_create_transactions(encode(transactions))
+
+
 def continuing(count, flags=TransferFlag.ADJUST, linked=0):
     return [
         Transfer(f"a{left}", "", "", 1, flags=flags | linked * bool(left), target_id="hold")

@@ -1,12 +1,13 @@
 """Writes through real sockets, the group commit and the log of three nodes."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 
 import msgspec
 import pytest
 
+from raftpay.errors import ClockError, StorageError
 from raftpay.ledger import (
     BATCH_EVENTS_MAX,
     AuditEvent,
@@ -15,15 +16,18 @@ from raftpay.ledger import (
     CreateTransferResult,
     OperatorAction,
     OperatorResult,
+    Transaction,
     Transfer,
     TransferFlag,
 )
 from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
+from raftpay.server.writes.admission import LEADER_CHANGED
 from raftpay.server.writes.group_commit import OVERTAKING_MAX
 from raftpay.server.writes.proposer import ROUND_TRIP_STEP_US
 from raftpay.server.writes.requests import check_create_transfers, check_single_request
+from raftpay.server.writes.write_replies import ROWS_MAX
 from tests.server.cluster import Cluster, run_scenario, until
 from tests.server.test_calls import Collected
 
@@ -561,5 +565,133 @@ def test_nothing_follows_a_refused_request_or_one_of_another_connection(run_clus
 
             assert [code for code, _ in refusals] == ["invalid", *["unavailable"] * 3]
             assert leader.replica.ledger.transfer_count == 0
+
+    run_scenario(scenario)
+
+
+def submitted(node: Node, *events: Transfer, prefix: str = "") -> Collected:
+    """Hand a write to the node within this turn of the loop, and return the connection that gets its response."""
+    connection = Collected()
+    request = check_create_transfers(msgspec.msgpack.encode(events))
+    node.service.group_commit.submit(RpcCall(connection, 1), request, prefix=prefix)
+    return connection
+
+
+def test_a_stop_that_cannot_wait_says_that_a_queued_write_did_not_happen(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster("[commit]\ncommand_events_max = 16\n") as cluster:
+            leader = await cluster.leader()
+            commit = leader.service.group_commit
+            for listener in leader.replica.sealer.on_behind:
+                listener(3600.0)
+            queued = submitted(leader, *(payment(f"t{i}") for i in range(3)))
+
+            commit.close()
+            assert not await commit.drain(0.0)
+            index = leader.raft.last_index
+            commit.record(AuditEvent("admin", "too late"))
+            commit.abandon()
+
+            assert (queued.only().error.code, leader.raft.last_index) == ("unavailable", index)
+
+    run_scenario(scenario)
+
+
+def test_a_stop_that_cannot_wait_leaves_the_outcome_of_a_proposed_write_unknown(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            proposed = submitted(leader, payment("t"))
+            leader.service.group_commit._flush()
+
+            leader.service.group_commit.abandon()
+
+            assert proposed.only().error.code == "unknown"
+
+    run_scenario(scenario)
+
+
+def test_a_leader_that_does_not_know_the_time_logs_nothing_and_says_why(
+    run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unknown_time() -> int:
+        raise ClockError("the clocks have never agreed")
+
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            commit = leader.service.group_commit
+            with monkeypatch.context() as patch:
+                patch.setattr(leader.raft._engine.cross_checks, "time_ns", unknown_time)
+                index = leader.raft.last_index
+                refused = submitted(leader, payment("t"))
+                commit._flush()
+
+                assert commit.refusal == "the clocks have never agreed"
+                assert commit.proposer.time.wait_s(0) > 0
+                assert (refused.only().error.code, leader.raft.last_index) == ("unavailable", index)
+
+    run_scenario(scenario)
+
+
+def test_writes_that_wait_for_a_check_are_limited_and_refused_if_it_fails(
+    run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_failed = asyncio.Event()
+
+    def slow_check(*_: object) -> Iterator[None]:
+        while not has_failed.is_set():
+            yield
+        raise StorageError("a read has failed")
+
+    monkeypatch.setattr("raftpay.server.writes.scope_check.write_violation", slow_check)
+
+    async def scenario() -> None:
+        async with run_cluster("[limits]\nqueue_requests_max = 2\n") as cluster:
+            leader = await cluster.leader()
+            *waiting, one_too_many = [submitted(leader, payment(f"t{i}"), prefix="a") for i in range(3)]
+            assert one_too_many.only().error.code == "overloaded"
+
+            has_failed.set()
+            await until(lambda: all(one.responses for one in waiting))
+
+            assert {(one.only().error.code, one.only().error.message) for one in waiting} == {
+                ("unavailable", "nothing was written, because this node could not check it: a read has failed")
+            }
+
+    run_scenario(scenario)
+
+
+def test_only_a_leader_checks_the_write_of_a_limited_caller(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            follower, _ = await cluster.followers()
+
+            refused = submitted(follower, payment("t"), prefix="a")
+
+            await until(lambda: refused.responses)
+            assert (refused.only().error.code, refused.only().error.message) == ("unavailable", LEADER_CHANGED)
+
+    run_scenario(scenario)
+
+
+def test_a_write_whose_details_cannot_be_looked_up_is_never_said_to_have_failed(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+            transaction = Transaction("x", [payment("")])
+            assert (await client.call("create_transactions", [transaction]))[1] == bytes([CREATED])
+            many = [payment(f"t{i}") for i in range(ROWS_MAX + 1)]
+            _, results = await client.call("create_transfers+echo", many)
+            assert results == bytes(len(many))
+
+            leader.service.reads._waiting_max = 0
+            _, results = await client.call("create_transfers+echo", [payment("h", flags=TransferFlag.PENDING)])
+            code, message = await client.refusal("create_transactions", [transaction])
+
+            assert results == bytes([CREATED])
+            assert (code, message.partition(":")[0]) == ("unknown", "its receipts could not be read")
 
     run_scenario(scenario)
