@@ -1,6 +1,7 @@
 """A cluster is bootstrapped once, by an action of its operator, and never because directories are empty."""
 
 import pytest
+from msgspec import structs
 
 from raftpay.errors import MembershipError
 from raftpay.raft.configurations import new_member
@@ -8,6 +9,7 @@ from raftpay.raft.engine import Engine
 from raftpay.raft.io.transport import refusal
 from raftpay.storage.hard_state import HardStateFile
 from tests.raft.engine_group import Clock, Lab
+from tests.raft.test_transport import hello_from
 
 
 def voters(lab: Lab, name: str) -> list[str]:
@@ -240,6 +242,25 @@ def test_a_directory_of_an_earlier_release_finds_out_its_bootstrap_id(clock: Clo
     lab.connect_all()
 
     assert engine(lab, "n3").log.bootstrap_id == bootstrap_config
+
+
+def test_a_directory_of_an_earlier_release_takes_no_bootstrap_id_from_a_disk_that_it_does_not_know(
+    clock: Clock,
+) -> None:
+    lab = with_ledger(clock)
+    lab.wipe("n3")
+    lab.run_s(1.0)
+    lab.kill("n3")
+    forget_bootstrap(lab, "n3")
+    joined = lab.start("n3").engine
+    member = hello_from("n1", "n3", bootstrap_id=7)
+    member = structs.replace(member, incarnation=joined.membership.members["n1"].incarnation)
+
+    for stranger in (structs.replace(member, sender="n9"), structs.replace(member, incarnation=member.incarnation + 1)):
+        joined.bootstrapper.hello_received(stranger)
+        assert joined.log.bootstrap_id == 0
+    joined.bootstrapper.hello_received(member)
+    assert joined.log.bootstrap_id == 7
 
 
 def forget_bootstrap(lab: Lab, name: str) -> None:

@@ -315,6 +315,25 @@ def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_bei
     assert min(len(one.split()) for one in history(lab)) == 3
 
 
+def test_a_successor_that_leads_removes_the_old_member_once_it_has_all_history(clock):
+    lab = cluster(clock, spares=0)
+    with taken_out([Returns(MemberChanges._has_history, False)]):
+        leader(lab).changes.add("n4", new_member("n4:1", "n4:2", replaces="n3"), nothing)
+        lab.join("n4")
+        wait(lab, 1)
+        lab.kill("n1")
+        lab.elect("n4")
+        restart(lab, "n1")
+    leader(lab).membership.history.is_partial = True
+    wait(lab, 1)
+    assert (lab.leader(), members(lab, "n4")) == ("n4", [*FIRST, "n4"])
+
+    leader(lab).membership.history.is_partial = False
+    wait(lab, 1)
+
+    assert members(lab, "n4") == ["n1", "n2", "n4"]
+
+
 def test_a_member_that_is_about_to_be_removed_is_not_used_as_a_spare(clock):
     lab = cluster(clock, spares=0)
     with taken_out([Returns(MemberChanges._has_history, False)]):

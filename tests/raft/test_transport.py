@@ -33,6 +33,7 @@ from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls
 from tests.client.clock import run_unhurried
+from tests.server.cluster import until
 
 DEADLINE_S = 10
 
@@ -211,6 +212,25 @@ def test_garbage_on_the_peer_port_closes_that_connection_only(garbage: bytes) ->
     with_peers(test)
 
 
+def test_garbage_from_many_callers_is_logged_once_and_then_counted(caplog) -> None:
+    async def test(peers: list[Peer]) -> None:
+        async def send_garbage() -> None:
+            reader, writer = await dial(peers[0])
+            writer.write(encode_frame(b"no msgpack"))
+            assert await reader.read() == b""
+            writer.close()
+
+        for _ in range(3):
+            await send_garbage()
+        peers[0].transport._unauthenticated._next_s = 0.0  # The minute is over.
+        await send_garbage()
+
+    with_peers(test, started=1)
+
+    assert caplog.text.count("peer connection closed") == 1
+    assert "more unauthenticated connections closed count=2" in caplog.text
+
+
 def test_the_newest_connection_of_a_peer_silences_the_older_one() -> None:
     """S6: stock goes on reading the old socket after the new one."""
 
@@ -381,6 +401,31 @@ def test_options_refuse_a_heartbeat_that_is_too_slow_for_the_election_timeout() 
 def test_options_refuse_a_name_that_is_not_in_the_cluster() -> None:
     with pytest.raises(ConfigError, match="node n4 is not one of the cluster's nodes: n1, n2"):
         RaftOptions("n4", "one", {"n1": "a:1", "n2": "b:1"})
+
+
+def test_a_peer_with_a_certificate_of_another_authority_is_reported(tmp_path: Path, caplog) -> None:
+    members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+    for name in members:
+        (tmp_path / name).mkdir()
+        make_authorities("one", tmp_path / name)
+        make_node_certificate("one", tmp_path / name, name)
+
+    async def run() -> None:
+        peers = [
+            Peer(RaftOptions(name, "one", members, tls=NodeTls("one", name, tmp_path / name / f"node-{name}.crt")))
+            for name in members
+        ]
+        for peer in peers:
+            await peer.transport.start()
+        try:
+            await until(lambda: "peer refuses the connection peer=n2" in caplog.text)
+            assert "certificate" in caplog.text
+            assert peers[0].events.empty()
+        finally:
+            for peer in peers:
+                await peer.transport.stop()
+
+    asyncio.run(run())
 
 
 def test_a_node_is_heard_only_under_the_name_in_its_certificate(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from raftpay.client import AsyncClient, Rejected
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.ledger import Account, Transfer
 from raftpay.local.ports import free_ports
+from raftpay.raft.configurations import new_member
 from raftpay.server.node import Node
 from tests.server.cluster import Cluster, run_scenario, until
 
@@ -51,6 +52,22 @@ def test_a_node_is_added_and_the_leader_removed_while_money_moves(run_cluster: R
             del cluster.nodes[leader.name]
             assert (await client.create_transfers([Transfer("t3", "alice", "bob", 3)]))[0].is_ok
             await client.close()
+
+    run_scenario(scenario)
+
+
+def test_a_leader_that_is_replaced_hands_over_and_is_removed(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            old = await cluster.leader()
+            await until(lambda: all(member.incarnation for member in old.raft.members.values()))
+            await until(lambda: old.raft.applied_index >= old.raft.members_index)
+            n4 = cluster.nodes["n4"] = await Node.start(with_n4(cluster.config), "n4")
+
+            await old.raft.add_member("n4", new_member(n4.node_config.peer, n4.node_config.client, replaces=old.name))
+
+            await until(lambda: n4.raft.is_voter and old.name not in n4.raft.members)
+            assert old.raft.role != "leader"
 
     run_scenario(scenario)
 
