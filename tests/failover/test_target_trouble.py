@@ -234,6 +234,21 @@ def test_a_restored_ledger_neither_rejoins_nor_opens_without_the_target(stopped,
     run_scenario(scenario)
 
 
+def test_a_restored_ledger_that_was_replaced_after_its_claim_does_not_open(stopped):
+    async def scenario():
+        site = await stopped(is_standby=False)
+        async with running(site.restored) as cluster:
+            leader = await cluster.leader()
+            site.succession.claim(leader.raft.bootstrap_id)
+            SuccessorRecord(site.backups.store, "test", leader.raft.bootstrap_id).claim(0xABC)
+
+            client = await cluster.client(leader)
+            await assert_refused(client, ("open_books", site.origin), "invalid", "bootstrap id abc, has taken over")
+            assert not leader.replica.machine.epoch.is_open
+
+    run_scenario(scenario)
+
+
 # ---- rejoining
 
 
