@@ -325,6 +325,7 @@ def test_a_successor_that_leads_removes_the_old_member_once_it_has_all_history(c
         lab.elect("n4")
         restart(lab, "n1")
     leader(lab).membership.history.is_partial = True
+    leader(lab).membership.history.note("n2", leader(lab).applied_index)
     wait(lab, 1)
     assert (lab.leader(), members(lab, "n4")) == ("n4", [*FIRST, "n4"])
 
