@@ -11,7 +11,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links
 LOCK = $(COMPILE) --universal --python-version 3.11 --generate-hashes --custom-compile-command 'make lock'
 # Python compiles a module when it is first imported, and most of those in the packages never are.
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
-# Three workers for two cores (tests/conftest.py). Each takes neighbouring tests, which share clusters; one that is done takes from the others.
+# More workers than cores (tests/conftest.py). Each takes neighbouring tests, which share clusters; one that is done takes from the others.
 SPREAD = --numprocesses auto --dist worksteal
 
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.

@@ -33,9 +33,9 @@ settings.register_profile("any machine", deadline=None, suppress_health_check=[H
 settings.load_profile("any machine")
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """Many tests wait for elections and fsyncs: three workers keep two cores busy."""
-    return (os.cpu_count() or 2) * 3 // 2
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Many tests wait for elections and fsyncs. Three workers keep two cores busy, or four if they start no nodes."""
+    return (os.cpu_count() or 2) * (4 if config.option.tier == "fast" else 3) // 2
 
 
 def pytest_collection() -> None:
