@@ -40,32 +40,33 @@ FAULTS = [
     Step("changes", f"{PYTHON} -m tests.faults.changes", 2, totals(faults=r" events over (\d+) kills")),
     Step("upkeep", f"{PYTHON} -m tests.faults.upkeep", 2, totals(payments=r"^([\d,]+) acknowledged, lost 0")),
 ]
+# What no tier runs is most likely to fail, so it comes first.
 # After the tiers the longest come first, so that both cores are busy to the end.
 STEPS = [
     # The collection also compiles the bytecode that every worker and node would otherwise compile at once.
-    Step("probes", f"{BRANCHES} prepare && {BRANCHES} run {PYTHON} -m pytest --collect-only -qq", 2),
+    Step("probes", f"{BRANCHES} prepare && {BRANCHES} run {PYTHON} -m pytest --collect-only -qq", 2, cores=2),
     Step("check", "make check", 2, totals(files=r"^Success: no issues found in (\d+) source files")),
-    *TIERS,
-    Step("sanitize", "make sanitize", 15, counts.of_sanitizer),
-    Step(
-        "mutants",
-        f"{PYTHON} -m tests.lab.sim.mutations --control 0",
-        15,
-        totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
-    ),
-    Step("dist", "make dist", 10, lines("wheels", r"^dist/.*\.whl$", 1)),
     Step(
         "drills",
         f"make drill-system DISASTERS='{' '.join(DISASTERS)}' SEEDS=",
         7,
         lines("drills", r"^The drill passed\.", len(DISASTERS) + 2),
     ),
-    *FAULTS,
     Step("zones", f"{RAFTPAY} drill zones", 4, lines("drills", r"^The drill passed\.", 1)),
-    Step("fuzz-http", "make fuzz-http", 4, counts.of_pytest),
-    Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
+    *FAULTS,
     *SIMULATOR,
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
+    Step("fuzz-http", "make fuzz-http", 6, counts.of_pytest, cores=2),
+    *TIERS,
+    Step(
+        "mutants",
+        f"{PYTHON} -m tests.lab.sim.mutations --control 0",
+        15,
+        totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
+    ),
+    Step("sanitize", "make sanitize", 15, counts.of_sanitizer),
+    Step("dist", "make dist", 10, lines("wheels", r"^dist/.*\.whl$", 1)),
+    Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step("deploy", "make check-deploy", 1),
     Step("upstream-bugs", "make upstream-bugs", 2, counts.of_pytest),
     Step(
