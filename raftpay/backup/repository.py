@@ -291,13 +291,6 @@ class BackupRepository:
                 return found
         return 0
 
-    def states(self) -> list[SavedState]:
-        """Return the readable saved states of all clusters, oldest first. Raises FormatVersionError."""
-        names = [
-            name for name, _ in list_paged(self.store, STATES) if _STATE.fullmatch(name) or _OLD_STATE.fullmatch(name)
-        ]
-        return sorted(self._read_states(names), key=lambda state: (state.taken_ns, state.index))
-
     def newest_states(self, cluster_id: str, bootstrap_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
         """Return one cluster's newest `count` saved states of format 2, newest first. A count of None returns all."""
         return self._read_states(

@@ -26,11 +26,6 @@ StepsDone = Callable[[StorageError | None], None]
 StepsGuard = Callable[[StepsDone, StorageError | None], None]
 
 
-def call_unguarded(done: StepsDone, error: StorageError | None) -> None:
-    """Call `done` and let any exception propagate. Use this only if `done` does not touch the Raft engine."""
-    done(error)
-
-
 class StepRunner(Protocol):
     """Runs generators of disk work off the event loop, one after another. `StepThread` is the real implementation."""
 

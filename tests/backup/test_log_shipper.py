@@ -18,6 +18,7 @@ from raftpay.errors import DiskFullError, StorageError
 from raftpay.ledger import Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.server.node import Node
+from tests.backup.states import saved_states
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.server.test_scrubbing import IDLE, begin, bytes_of, flip, place_of
 from tests.server.test_sealing import SIZES, sealed
@@ -53,13 +54,13 @@ def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster,
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
             await pay(client, "t1", "t2")
-            await until(lambda: backups.states() and saved().end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and saved().end >= leader.raft.applied_index)
             first, second = sorted(followers, key=ships, reverse=True)
             assert [ships(node) for node in (first, second, leader)] == [True, False, False]
 
             await cluster.close_node(first)
             await pay(client, "t3")
-            await until(lambda: second.name in {state.node for state in backups.states()})
+            await until(lambda: second.name in {state.node for state in saved_states(backups)})
 
             # A volume that is not mounted any more.
             target.rename(tmp_path / "away")
@@ -92,7 +93,7 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
             chosen = min(await cluster.followers(), key=lambda node: node.name)
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
-            await until(lambda: backups.states() and ships(chosen))
+            await until(lambda: saved_states(backups) and ships(chosen))
 
             stand_in = leader.shipping
             assert stand_in is not None
@@ -125,7 +126,7 @@ def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_ledge
             leader = await cluster.leader()
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             shipped, shipping_node = leader.raft.applied_index, next(filter(ships, await cluster.followers()))
 
             target.rename(away)
@@ -173,7 +174,7 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
             for node in followers:
                 node.shipping._snapshot_shipper._state_due_s = 0.0
             away.rename(target)
-            await until(lambda: any(state.snapshot for state in backups.states()))
+            await until(lambda: any(state.snapshot for state in saved_states(backups)))
 
             assert before in [bytes_of(node, file.name) for node in followers]
             history = backups.history("test")
@@ -210,7 +211,7 @@ def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluste
 
             away.rename(target)
 
-            await until(lambda: backups.states() and backups.history("test").end > rotten)
+            await until(lambda: saved_states(backups) and backups.history("test").end > rotten)
             await until(lambda: is_intact(chosen.replica.journal, rotten))
 
     run_scenario(scenario)
@@ -256,7 +257,7 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
             store.is_well = True
 
             followers = {node.name for node in await cluster.followers()}
-            await until(lambda: {state.node for state in backups.states()} >= followers)
+            await until(lambda: {state.node for state in saved_states(backups)} >= followers)
             await until(lambda: backups.history("test").end >= leader.raft.applied_index)
 
             history = backups.history("test")

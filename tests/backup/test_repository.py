@@ -43,6 +43,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import obsolete
+from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.replica.test_replay import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
 
@@ -165,7 +166,7 @@ def test_only_who_has_the_key_file_can_add_to_the_backups(
 
     with pytest.raises(CorruptionError, match="was not signed by this cluster's nodes"):
         backups.history(CLUSTER).recipe(LAST)
-    assert len(BackupRepository(backups.store).states()) == 1
+    assert len(saved_states(BackupRepository(backups.store))) == 1
 
 
 def test_a_node_cannot_read_what_it_has_written(
@@ -208,7 +209,7 @@ def test_an_interrupted_backup_does_not_count_and_is_continued(
 ) -> None:
     interruptions = 0
 
-    while not backups.states():
+    while not saved_states(backups):
         interruptions += 1
         with suppress(Interrupted):
             take_backup(
@@ -228,7 +229,7 @@ def test_a_ledger_that_differs_from_the_nodes_is_not_restored(
         restore(backups, backups.history(CLUSTER).recipe(LAST), cluster(tmp_path), 0, sizes=SIZES)
 
     # As the message says.
-    backups.add(replace(backups.states()[0], index=LAST - 1, digest=digests[LAST - 1], link=UNKNOWN_LINK))
+    backups.add(replace(saved_states(backups)[0], index=LAST - 1, digest=digests[LAST - 1], link=UNKNOWN_LINK))
     (target / backups.history(CLUSTER).states[-1].name).unlink()
     history = backups.history(CLUSTER)
     assert restore(backups, history.recipe(history.end), cluster(tmp_path), 0, sizes=SIZES).index == LAST

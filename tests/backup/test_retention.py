@@ -13,6 +13,7 @@ from raftpay.backup.stores.store import FolderStore
 from raftpay.errors import Rejected, StorageError
 from raftpay.storage.journal import Entry
 from tests.backup.ledgers import obsolete
+from tests.backup.states import saved_states
 
 DAY_NS = 86_400 * 10**9
 KEY = "pay-1", 7
@@ -174,7 +175,7 @@ def test_a_state_that_expires_while_they_are_read_is_left_out(tmp_path: Path) ->
     put_state(backups, 1, 4, 9)
     put_state(backups, 2, 17, 21)
 
-    assert len(backups.states()) == 1
+    assert len(saved_states(backups)) == 1
 
 
 def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Path) -> None:
@@ -188,7 +189,7 @@ def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Pa
     with pytest.raises(StorageError, match="2 obsolete objects were removed, but unfinished ones could not be listed"):
         expire(backups, "pay-1", keep_days=3, now_ns=backups.history(*KEY).last_ns)
 
-    assert len(backups.states()) == 1
+    assert len(saved_states(backups)) == 1
 
 
 def test_a_clock_that_is_ahead_expires_no_more_than_a_right_one(backups):

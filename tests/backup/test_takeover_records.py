@@ -16,6 +16,7 @@ from raftpay.errors import CorruptionError, Rejected, StorageError
 from raftpay.local.ports import free_pairs
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from tests.backup.states import saved_states
 from tests.backup.test_retention import DAY_NS, put_state
 from tests.scripted_s3 import ScriptedS3
 
@@ -89,7 +90,7 @@ def test_of_two_clusters_that_back_up_side_by_side_none_is_chosen_in_silence(tmp
 def test_a_restored_ledger_that_nobody_has_opened_is_not_the_newest(tmp_path: Path) -> None:
     backups = BackupRepository(FolderStore(tmp_path))
     put_state(backups, 1, 4, 9, FIRST)
-    backups.add(replace(backups.states()[0], founding_id=SUCCESSOR, taken_ns=2 * DAY_NS, is_unopened=True))
+    backups.add(replace(saved_states(backups)[0], founding_id=SUCCESSOR, taken_ns=2 * DAY_NS, is_unopened=True))
 
     assert backups.history(CLUSTER).bootstrap_id == FIRST
 

@@ -20,6 +20,7 @@ from raftpay.replica.epochs import Epoch
 from raftpay.server.node import Node
 from raftpay.server.rpc.rpc_calls import RpcCall
 from raftpay.server.writes.requests import check_single_request
+from tests.backup.states import saved_states
 from tests.backup.test_log_shipper import pay
 from tests.server.cluster import Client, Cluster, backup_to, run_scenario, until
 from tests.server.test_calls import Collected
@@ -45,7 +46,7 @@ async def begun(cluster: Cluster, target: Path) -> tuple[Node, Client]:
     leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
     client = await cluster.client(leader)
     await client.create_accounts("alice", "bob")
-    await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+    await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
     return leader, client
 
 

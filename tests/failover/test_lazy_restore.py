@@ -46,6 +46,7 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore, StateFile, has_summaries
 from raftpay_lab.drills.restoring import restore
 from tests.backup.ledgers import BOOTSTRAP_ID, FIRST, SIZES, CountingStore, back_up, batch
+from tests.backup.states import saved_states
 from tests.replica.test_replay import CLUSTER, OPTIONS, content
 from tests.server.cluster import Cluster, cluster_text, run_scenario, until
 
@@ -509,7 +510,7 @@ def test_a_backup_to_another_target_counts_only_once_it_has_all_history(backup: 
             await until(lambda: (other / later[3]).exists())
             shippers = [node.shipping for node in cluster.nodes.values()]
             await until(lambda: any("has not fetched yet" in one.info.problem for one in shippers))
-            assert not open_backups(other.as_uri(), None).states()
+            assert not saved_states(open_backups(other.as_uri(), None))
 
             (backup.folder / "hidden").rename(backup.target / oldest)
 

@@ -18,6 +18,7 @@ from raftpay.failover import standby as following
 from raftpay.ledger import Account, CreateAccounts, CreateTransfers, Transfer, TransferFlag
 from raftpay.ledger.types import Step
 from raftpay.server.node import Node
+from tests.backup.states import saved_states
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import RunCluster, restored, running, target
 
@@ -42,7 +43,7 @@ def both(run_cluster: RunCluster, target: Path, tmp_path: Path) -> Both:
             leader = await old.leader()
             client = await old.client(leader)
             await client.create_accounts("alice", "bob")
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             standby = restored(target, tmp_path / "standby", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')
             async with running(standby):
                 yield old, client, standby
@@ -391,7 +392,7 @@ def test_a_quota_stops_neither_a_restore_nor_a_standby_nor_a_replay(
             leader = await old.leader()
             client = await old.client(leader)
             await client.create_accounts("alice", "bob")
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             async with running(restored(target, tmp_path / "standby", settings)) as standby:
                 await client.create_accounts("carol")
                 await client.result(client.send_transfers(*holds[:2]))

@@ -26,6 +26,7 @@ from raftpay.server.node import HOLD_VARIABLE, Node
 from raftpay.server.queries import cursor_epoch
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import run
+from tests.backup.states import saved_states
 from tests.failover.test_fence import RAFT, begun, close_all, is_paid, refusal
 from tests.failover.test_standby import has, pay
 from tests.reconcile.test_report import raftpay
@@ -314,7 +315,7 @@ def test_a_leader_ships_a_lost_snapshot_itself_without_waiting_for_a_follower(
             await old.raft.hand_over_to(second.name)
 
             await until(lambda: second.raft.is_ready)
-            assert BackupRepository(FolderStore(target)).states()
+            assert saved_states(BackupRepository(FolderStore(target)))
 
     run_scenario(scenario)
 

@@ -27,6 +27,7 @@ from raftpay.raft.log import NO_OP
 from raftpay.storage.journal import Entry
 from raftpay.storage.marker_files import LEASED_TARGETS_NAME
 from raftpay_lab.drills.restoring import restore
+from tests.backup.states import saved_states
 from tests.failover.test_fence import begun, close_all
 from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
 from tests.server.test_recovery_operations import running, target
@@ -73,7 +74,7 @@ def stopped(run_cluster, target, tmp_path):
         async with run_cluster(STEADY + backup) as old:
             leader = await old.leader()
             await (await old.client(leader)).create_accounts("alice", "bob")
-            await until(reader.states)
+            await until(lambda: saved_states(reader))
             await until(lambda: any(one.last >= leader.raft.applied_index for one in reader.history("test").blocks))
             # The leader stops last, so that no election adds an entry.
             for follower in await old.followers():

@@ -9,6 +9,7 @@ from raftpay import Client
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.gateway.gateway import GatewayOptions
+from tests.backup.states import saved_states
 from tests.gateway.web import in_thread
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import restored, running
@@ -37,7 +38,7 @@ def test_a_write_can_wait_for_the_backup(run_cluster, tmp_path):
     async def scenario():
         async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\ninterval_s = 2\n') as cluster:
             leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
-            await until(backups.states)
+            await until(lambda: saved_states(backups))
             await asyncio.to_thread(pay_and_wait, cluster.config.client_addresses)
             assert backups.history("test").end >= leader.raft.applied_index
 
@@ -78,7 +79,7 @@ def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster
         async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
             leader, backups = await old.leader(), BackupRepository(FolderStore(target))
             known = await asyncio.to_thread(before, old.config.client_addresses)
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
         async with running(restored(target, tmp_path / "new", is_copy=is_copy)) as new:
             await (await new.client(await new.leader())).call("open_books")
             await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
@@ -108,7 +109,7 @@ def test_one_action_admits_writes_at_gateways_that_keep_running(run_cluster, tmp
             async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
                 leader, backups = await old.leader(), BackupRepository(FolderStore(target))
                 await asyncio.to_thread(before, old.config.client_addresses)
-                await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+                await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
                 new = restored(target, tmp_path / "new")
                 both = [*old.config.client_addresses, *new.config.client_addresses]
                 web = gateways.enter_context(in_thread(GatewayOptions(both)))

@@ -20,6 +20,7 @@ from raftpay.health.observations import ObservedNode
 from raftpay.ledger import Account
 from raftpay.protocol import Operations, RelayRequest, Role
 from raftpay.protocol.relays import RelayProgress, RelayReport
+from tests.backup.states import saved_states
 from tests.server.cluster import backup_to, run_scenario, until
 from tests.server.test_recovery_operations import restored, running, target
 
@@ -53,7 +54,7 @@ async def comes_to(cluster, *conditions):
 
 async def backed_up(cluster, target):
     backups, leader = BackupRepository(FolderStore(target)), await cluster.leader()
-    await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+    await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
 
 
 def make_certificates(folder):

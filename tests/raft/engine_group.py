@@ -24,7 +24,7 @@ from raftpay.raft.log import RaftLog, restore_state_machine
 from raftpay.raft.messages import Message, TargetAccess
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
-from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore, StateFile
@@ -141,6 +141,10 @@ class ListMachine:
             return None
 
         return become
+
+
+def call_unguarded(done: StepsDone, error: StorageError | None) -> None:
+    done(error)
 
 
 def run_at_once(steps: Steps, done: StepsDone) -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from pysyncobj import SyncObj, syncobj
 
-from raftpay.raft.rules.pysyncobj_state import PYSYNCOBJ_VERSION, RaftState
+from raftpay.raft.rules.pysyncobj_state import RaftState
 
 
 def test_the_installed_pysyncobj_is_the_one_the_overrides_were_written_for() -> None:
-    assert version("pysyncobj") == PYSYNCOBJ_VERSION
+    assert version("pysyncobj") == "0.3.17"
 
 
 def test_every_private_name_that_the_engine_touches_exists_in_pysyncobj() -> None:

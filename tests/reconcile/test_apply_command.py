@@ -14,6 +14,7 @@ from raftpay.ledger.types import Step
 from raftpay.protocol import Operations, ReplayRequest, Role
 from raftpay.server.rpc.callers import known_client
 from raftpay.server.rpc.rpc_calls import RpcCall
+from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.reconcile.test_report import raftpay
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
@@ -70,7 +71,7 @@ def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, tmp_pa
         async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
             leader, backups = await old.leader(), BackupRepository(FolderStore(target))
             await (await old.client(leader)).create_accounts("a", "b")
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             new = restored(target, tmp_path / "new")
             await asyncio.to_thread(pay, old.config.client_addresses)
         async with running(new):

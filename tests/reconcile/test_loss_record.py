@@ -10,6 +10,7 @@ from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.times import timestamp_of
+from tests.backup.states import saved_states
 from tests.cli.usage import assert_usage_error
 from tests.gateway.web import in_thread
 from tests.reconcile.test_report import raftpay
@@ -54,7 +55,7 @@ async def lose(cluster, path, transfers):
     own = leader.raft.bootstrap_id
     await until(
         lambda: (
-            any(state.founding_id == own for state in backups.states())
+            any(state.founding_id == own for state in saved_states(backups))
             and backups.history("test", own).end >= leader.raft.applied_index
         )
     )

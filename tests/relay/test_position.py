@@ -19,6 +19,7 @@ from raftpay.protocol.relays import ClusterLease, RelayProgress, RelayReply, Rel
 from raftpay.relay.position import EndpointPosition, sending_time_s
 from raftpay.relay.relay import Relay
 from raftpay_cli.root import run
+from tests.backup.states import saved_states
 from tests.relay.receivers import Receiver, configured, ids_of, pay, relaying, until
 from tests.server import test_admin_operations
 from tests.server.cluster import STEADY, backup_to, run_scenario
@@ -284,7 +285,7 @@ def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeyp
 
 async def backed_up(cluster, target):
     index, backups = (await cluster.leader()).raft.applied_index, BackupRepository(FolderStore(target))
-    await until(lambda: backups.states() and backups.history("test").end >= index)
+    await until(lambda: saved_states(backups) and backups.history("test").end >= index)
 
 
 async def open_and_pay(cluster, *ids):

@@ -7,6 +7,7 @@ import pytest
 from raftpay import Account, AsyncClient, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.backup.repository import BackupRepository
 from raftpay.backup.stores.store import FolderStore
+from tests.backup.states import saved_states
 from tests.failover.test_standby import Both, both, following_closely, has
 from tests.server.cluster import STEADY, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import RunCluster, restored, running, target
@@ -46,7 +47,7 @@ def test_only_a_client_of_the_copy_alone_writes_to_it(run_cluster: RunCluster, t
             leader, of_original = await original.leader(), original.config.client_addresses
             async with AsyncClient(of_original, deadline_s=60) as client:
                 await client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             async with running(restored(target, tmp_path / "copy", is_copy=True)) as copy:
                 of_copy = copy.config.client_addresses
                 await copy.close_node((await copy.followers())[0])

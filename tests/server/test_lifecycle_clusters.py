@@ -16,6 +16,7 @@ from raftpay.health.doctor import Doctor
 from raftpay.raft.rules.full_disks import FullDisks
 from raftpay.raft.rules.replication import Replication
 from raftpay_cli.root import run
+from tests.backup.states import saved_states
 from tests.gateway.web import in_thread
 from tests.reconcile.test_report import raftpay
 from tests.server.cluster import STEADY, Cluster, backup_to, run_scenario, until
@@ -84,7 +85,7 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
             async with AsyncClient(old.config.client_addresses, deadline_s=60) as client:
                 await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
                 await client.create_transfer(Transfer("kept", "a", "b", 1))
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             new = restored(target, tmp_path / "new", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')
             restored(target, tmp_path / "copy", is_copy=True)
             restored(target, tmp_path / "standby", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')

@@ -17,6 +17,7 @@ from raftpay.failover import takeover
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay_lab.drills.restoring import restore
+from tests.backup.states import saved_states
 from tests.server.cluster import STEADY, Client, Cluster, backup_to, cluster_text, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
@@ -65,7 +66,7 @@ def test_a_restored_ledger_is_closed_until_somebody_opens_it(
             await client.create_accounts("alice", "bob")
             assert (await client.result(client.send_transfers(hold)))[1] == b"\0"
             backups = BackupRepository(FolderStore(target))
-            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= leader.raft.applied_index)
             digest = leader.replica.ledger.state_digest()
             cursor = (await client.call("list_accounts", {"limit": 1}))["cursor"]
 
@@ -142,7 +143,7 @@ def test_opening_ends_only_a_cluster_that_is_silent_and_seen_to_be_down_or_named
         async with run_cluster(settings) as old:
             first = await old.leader()
             bootstrap = first.raft.bootstrap_id
-            await until(lambda: backups.states() and backups.history("test").end >= first.raft.applied_index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= first.raft.applied_index)
             async with running(restored(target, tmp_path / "new", settings)) as new:
                 leader = await new.leader()
                 client = await new.client(leader)
@@ -187,7 +188,7 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
         async with run_cluster(settings) as old:
             first = await old.leader()
             shipper = min(await old.followers(), key=lambda node: node.name)
-            await until(backups.states)
+            await until(lambda: saved_states(backups))
             shipper.raft.snapshots.request("a test needs it")
             await until(lambda: shipper.raft.snapshot_index)
             shipper.shipping._snapshot_shipper._state_due_s = 0.0
@@ -218,7 +219,7 @@ def test_a_copy_leaves_the_original_alone_whatever_its_file_says(
         async with run_cluster(settings) as old:
             await (await old.client(await old.leader())).create_accounts("alice", "bob")
             index = (await old.leader()).raft.applied_index
-            await until(lambda: backups.states() and backups.history("test").end >= index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= index)
         before = sorted(target.rglob("*"))
         both = f'{settings}[standby]\nsource = "{target.as_uri()}"\n'
         async with running(restored(target, tmp_path / "copy", both, is_copy=True)) as copy:

@@ -13,11 +13,12 @@ from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
 from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
-from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
 from raftpay_lab.sim.world.disk import SimDisk
 from raftpay_lab.sim.world.plain_store import PlainStore
+from tests.raft.engine_group import call_unguarded
 
 CLUSTER = "test"
 

@@ -27,11 +27,11 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.sealer import Sealer
 from raftpay.server.node import Node
 from raftpay.storage.atomic_files import read_whole
-from raftpay.storage.background import BackgroundWorker, Steps, StepsDone, call_unguarded
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.snapshots import is_segment_file
 from raftpay_lab.sim.world.disk import SimDisk
 from raftpay_lab.sim.world.plain_store import PlainStore
-from tests.raft.engine_group import run_at_once
+from tests.raft.engine_group import call_unguarded, run_at_once
 from tests.server.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]

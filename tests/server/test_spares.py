@@ -22,6 +22,7 @@ from raftpay.raft.configurations import voters
 from raftpay.replica.automatic_steps import pause_of, steps_of
 from raftpay_cli.root import run
 from raftpay_lab.drills.restoring import restore
+from tests.backup.states import saved_states
 from tests.server.cluster import Cluster, backup_to, run_scenario, until
 from tests.server.test_recovery_operations import running
 
@@ -91,7 +92,7 @@ def test_a_standby_replaces_a_voter_after_the_pause_and_logs_it_once_promoted(ru
         async with run_cluster(backup_to(target)) as first:
             assert (await command(first, "maintenance", "--for", "1h"))["in_cluster"]
             backups, index = BackupRepository(FolderStore(target)), (await first.leader()).raft.applied_index
-            await until(lambda: backups.states() and backups.history("test").end >= index)
+            await until(lambda: saved_states(backups) and backups.history("test").end >= index)
             restore(backups, backups.history("test").recipe(index), config, time.time_ns(), sizes=WindowSizes())
             async with running(Cluster(config, is_bootstrapped=True)) as standby:
                 await destroy(standby, "n1")

@@ -3,8 +3,9 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from raftpay.storage.background import STEP_BYTES, BackgroundWorker, Steps, StepThread, call_unguarded
+from raftpay.storage.background import STEP_BYTES, BackgroundWorker, Steps, StepThread
 from raftpay_lab.sim.world.disk import SimDisk
+from tests.raft.engine_group import call_unguarded
 
 
 def with_worker(test: Callable[[BackgroundWorker], Awaitable[None]]) -> None:

@@ -24,8 +24,6 @@ from raftpay.raft.messages import Outgoing, RequestVote, Vote
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.timing import Clock
 
-PYSYNCOBJ_VERSION: Final = "0.3.17"
-
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1
 LEADER: Final = 2
