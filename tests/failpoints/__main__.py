@@ -1,6 +1,6 @@
 """`python -m tests.failpoints`: as test_steps.py, at more steps and one at a time. Part of `make faults`.
 
-Each page of a file is a step of its own, and a nested operation has separate steps for each of its callers. After each
+The first pages of a file are steps of their own, and a nested operation has separate steps for each caller. After each
 kill the node starts undisturbed, and is checked. This takes some minutes.
 """
 

@@ -40,6 +40,8 @@ OPERATIONS: Final = {
     "Journal.reset": "reset",
     "FolderStore.put_new": "shipping",
 }
+# Further changes of one kind are no new steps. A snapshot grows with each round, so its steps would never run out.
+REPEATS_MAX: Final = 8
 # In the folder of a node's steps: it is to end only while the first one is there; the second has those it ended at.
 ARMED_NAME: Final = "armed"
 DONE_NAME: Final = "done"
@@ -83,7 +85,7 @@ class Failpoints:
         counts = self._counts[key][1]
         step = f"{operation}: {what} {_DIFFERENCES.sub('*', name)}"
         count = counts[step] = counts.get(step, 0) + 1
-        return f"{step} ({count})"
+        return f"{step} ({min(count, REPEATS_MAX)})"
 
     def is_due(self, step: str) -> bool:
         return step not in self._done and self._armed.exists()
