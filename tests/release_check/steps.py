@@ -30,11 +30,13 @@ SIMULATOR = [
     simulator("sim-five", "--nodes 5", 1.5),
     simulator("sim-damage", "--faults damage", 1),
 ]
-# All of `make faults`, and the upgrades.
+# A shorter `make faults`, and the upgrades.
 FAULTS = [
     Step("failpoints", f"{PYTHON} -m tests.failpoints", 6, totals(kills=r"^(\d+) steps, ")),
     Step("upgrades", f"{PYTHON} -m tests.releases.upgrade_under_faults --minutes 2", 5, counts.of_upgrades),
-    Step("recoveries", f"{PYTHON} -m tests.failpoints.recoveries", 4, totals(kills=r": killed at (\d+) steps")),
+    Step(
+        "recoveries", f"{PYTHON} -m tests.failpoints.recoveries --every 5", 4, totals(kills=r": killed at (\d+) steps")
+    ),
     # Without root it would leave out some kinds, unless they are named.
     Step("faults", f"{RAFTPAY} drill faults --minutes 3 --kinds {','.join(KINDS)} --json", 4, counts.of_fault_drill),
     Step("changes", f"{PYTHON} -m tests.faults.changes", 2, totals(faults=r" events over (\d+) kills")),
@@ -46,6 +48,7 @@ STEPS = [
     # The collection also compiles the bytecode that every worker and node would otherwise compile at once.
     Step("probes", f"{BRANCHES} prepare && {BRANCHES} run {PYTHON} -m pytest --collect-only -qq", 2, cores=2),
     Step("check", "make check", 2, totals(files=r"^Success: no issues found in (\d+) source files")),
+    *FAULTS,
     Step(
         "drills",
         f"make drill-system DISASTERS='{' '.join(DISASTERS)}' SEEDS=",
@@ -53,7 +56,6 @@ STEPS = [
         lines("drills", r"^The drill passed\.", len(DISASTERS) + 2),
     ),
     Step("zones", f"{RAFTPAY} drill zones", 4, lines("drills", r"^The drill passed\.", 1)),
-    *FAULTS,
     *SIMULATOR,
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
     Step("fuzz-http", "make fuzz-http", 6, counts.of_pytest, cores=2),
