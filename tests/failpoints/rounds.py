@@ -14,7 +14,8 @@ def rounds(cluster: FailpointCluster, *, ends_max: int) -> Iterator[list[str]]:
 
     ends_max: how many of its starts in a row may end at a step, before one is left alone and looked at.
     """
-    ways: list[Callable[[FailpointCluster], None]] = [pay_while_it_runs, let_it_come_back, let_it_refill]
+    # A refill fetches all history, so it comes before the ways that make most of it.
+    ways: list[Callable[[FailpointCluster], None]] = [let_it_refill, let_it_come_back, pay_while_it_runs]
     idle = 0
     while idle < len(ways):
         known = len(cluster.victim.steps_done())

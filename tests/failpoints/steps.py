@@ -41,7 +41,7 @@ OPERATIONS: Final = {
     "FolderStore.put_new": "shipping",
 }
 # Further changes of one kind are no new steps. A snapshot grows with each round, so its steps would never run out.
-REPEATS_MAX: Final = 8
+REPEATS_MAX: Final = 4
 # In the folder of a node's steps: it is to end only while the first one is there; the second has those it ended at.
 ARMED_NAME: Final = "armed"
 DONE_NAME: Final = "done"
