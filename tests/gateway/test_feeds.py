@@ -26,7 +26,12 @@ def test_readers_share_their_requests_and_miss_nothing_wherever_they_join(cluste
     # Less than the test writes, so that slow readers fall out of what is kept.
     monkeypatch.setattr(feeds, "KEPT_BYTES_MAX", 10_000)
     asked, request = [], Connection.request
-    monkeypatch.setattr(Connection, "request", lambda self, *args: asked.append(args[0]) or request(self, *args))
+
+    def noted(self, method, *args, **options):
+        asked.append(method)
+        return request(self, method, *args, **options)
+
+    monkeypatch.setattr(Connection, "request", noted)
     rounds, each, total = 20, 5, 102
 
     async def scenario():
