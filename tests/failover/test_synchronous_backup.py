@@ -349,14 +349,15 @@ def test_a_short_silence_needs_a_synchronous_backup(run_cluster: RunCluster, tar
     run_scenario(scenario)
 
 
-def test_arming_with_a_short_silence_waits_for_a_standby_that_is_starting(tmp_path: Path, capsys) -> None:
+@pytest.mark.parametrize("words", [["arm", "--silence=6"], ["promote"]])
+def test_what_needs_a_synchronous_backup_says_if_the_standby_has_no_leader(tmp_path: Path, capsys, words) -> None:
     cluster = LocalCluster(tmp_path)
     cluster.open()
     cluster.stop()
 
-    code = run(["standby", "arm", "--silence=6", "--deadline=0.3", f"--config={cluster.config_path}"])
+    code = run(["standby", *words, "--deadline=0.3", f"--config={cluster.config_path}"])
 
-    assert (code, "no node of this cluster leads" in capsys.readouterr().err) == (ExitCode.NOT_COMMITTED, True)
+    assert (code, "no node of this cluster leads" in capsys.readouterr().err) == (ExitCode.USAGE, True)
 
 
 def test_one_request_waits_for_an_asynchronous_backup(run_cluster: RunCluster, target: Path, refuse: Refuse) -> None:

@@ -191,6 +191,9 @@ def _is_synchronous(settings: CliSettings) -> bool:
             time.sleep(0.2)
     except ConfigError:
         return False
+    except NotCommitted as error:
+        # Scripts know this refusal by the exit code of a usage error.
+        raise click.UsageError(f"cannot tell whether the backup is synchronous, because {error}") from None
     return leader.is_synchronous
 
 
