@@ -342,7 +342,7 @@ def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCl
 )
 def test_the_shell_commands_of_a_first_hour_run(page: Path, tmp_path: Path) -> None:
     """A comment says if a command exits with another code than 0, and in quotes what it prints."""
-    shown = [line for block in blocks(page, "sh") for line in block.splitlines()]
+    shown = [line for block in blocks(page, "sh") for line in block.replace("\\\n", "").splitlines()]
     lines = [line for line in shown if line.startswith(("raftpay ", "curl ")) and "serve" not in line]
     address = "".join(f"{line.partition('  # ')[0]}; " for line in shown if line.startswith("API="))
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
