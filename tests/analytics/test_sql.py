@@ -350,9 +350,11 @@ def test_the_command_ends_with_2_for_a_bad_query_and_names_what_is_no_data_direc
 def test_a_query_that_takes_too_long_can_be_interrupted(sealed: Sealed) -> None:
     query = "SELECT count(*) FROM range(100000000) a, range(100000000) b WHERE hash(a.range, b.range) = 3"
     script = (
-        "import os, signal, sys, threading; from pathlib import Path; from raftpay.analytics.sql import run_sql\n"
-        "threading.Timer(1, os.kill, (os.getpid(), signal.SIGINT)).start()\n"
-        "run_sql(Path(sys.argv[1]), [], sys.argv[2])"
+        "import os, signal, sys, threading; from pathlib import Path; from raftpay.analytics import sql\n"
+        "timer = threading.Timer(1, os.kill, (os.getpid(), signal.SIGINT))\n"
+        "answer = sql._answer\n"
+        "sql._answer = lambda *given: timer.start() or answer(*given)\n"
+        "sql.run_sql(Path(sys.argv[1]), [], sys.argv[2])"
     )
 
     # To its end it would take years.
