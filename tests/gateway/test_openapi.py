@@ -27,10 +27,9 @@ def test_schemathesis_finds_no_violation(secure_cluster, tmp_path, name):
     role, limit = CALLERS[name]
     with Client(secure_cluster.addresses, certificate=certificate) as admin:
         token = admin.add_access(name, role, **limit)
-    # It tries a wrong token on every route.
-    options = GatewayOptions(
-        secure_cluster.addresses, server.nodes_ca_of(certificate), limits=Limits(failed_logins_max=10**6)
-    )
+    # It tries a wrong token on every route, and asks /v1/changes to wait for up to a minute.
+    limits = Limits(failed_logins_max=10**6, wait_s_max=0.01)
+    options = GatewayOptions(secure_cluster.addresses, server.nodes_ca_of(certificate), limits=limits)
     depth = ["--max-examples", EXAMPLES] if EXAMPLES else ["--max-examples", 3, "--phases", "fuzzing", "--seed", 1]
 
     with in_thread(options) as web:
@@ -43,6 +42,9 @@ def test_schemathesis_finds_no_violation(secure_cluster, tmp_path, name):
         ]
         command += ["run", f"{web.url}/openapi.json", "--checks", "all", "--header", f"Authorization: Bearer {token}"]
         command += ["--suppress-health-check", "all", *depth]
-        ended = subprocess.run(list(map(str, command)), cwd=tmp_path, capture_output=True, text=True)
+        hooks = {"SCHEMATHESIS_HOOKS": str(Path(__file__).with_name("schemathesis_hooks.py"))}
+        ended = subprocess.run(
+            list(map(str, command)), cwd=tmp_path, env=os.environ | hooks, capture_output=True, text=True
+        )
 
     assert ended.returncode == 0, ended.stdout + ended.stderr
