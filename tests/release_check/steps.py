@@ -31,8 +31,8 @@ SIMULATOR = [
     simulator("sim-damage", "--faults damage", 1),
 ]
 # A shorter `make faults`, and the upgrades.
+FAILPOINTS = Step("failpoints", f"{PYTHON} -m tests.failpoints", 15, totals(kills=r"^(\d+) steps, "))
 FAULTS = [
-    Step("failpoints", f"{PYTHON} -m tests.failpoints", 6, totals(kills=r"^(\d+) steps, ")),
     Step("upgrades", f"{PYTHON} -m tests.releases.upgrade_under_faults --minutes 2", 5, counts.of_upgrades),
     Step(
         "recoveries", f"{PYTHON} -m tests.failpoints.recoveries --every 5", 4, totals(kills=r": killed at (\d+) steps")
@@ -43,11 +43,20 @@ FAULTS = [
     Step("upkeep", f"{PYTHON} -m tests.faults.upkeep", 2, totals(payments=r"^([\d,]+) acknowledged, lost 0")),
 ]
 # What no tier runs is most likely to fail, so it comes first.
-# After the tiers the longest come first, so that both cores are busy to the end.
+# The steps for one core stand together, the longest first, so that neither core waits for long.
 STEPS = [
     # The collection also compiles the bytecode that every worker and node would otherwise compile at once.
     Step("probes", f"{BRANCHES} prepare && {BRANCHES} run {PYTHON} -m pytest --collect-only -qq", 2, cores=2),
-    Step("check", "make check", 2, totals(files=r"^Success: no issues found in (\d+) source files")),
+    Step("fuzz-http", "make fuzz-http", 10, counts.of_pytest, cores=2),
+    FAILPOINTS,
+    Step(
+        "mutants",
+        f"{PYTHON} -m tests.lab.sim.mutations --control 0",
+        15,
+        totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
+    ),
+    Step("sanitize", "make sanitize", 15, counts.of_sanitizer),
+    Step("dist", "make dist", 10, lines("wheels", r"^dist/.*\.whl$", 1)),
     *FAULTS,
     Step(
         "drills",
@@ -58,19 +67,11 @@ STEPS = [
     Step("zones", f"{RAFTPAY} drill zones", 4, lines("drills", r"^The drill passed\.", 1)),
     *SIMULATOR,
     Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
-    Step("fuzz-http", "make fuzz-http", 6, counts.of_pytest, cores=2),
-    *TIERS,
-    Step(
-        "mutants",
-        f"{PYTHON} -m tests.lab.sim.mutations --control 0",
-        15,
-        totals(caught=r"^(\d+) of \d+ mutants caught$", mutants=r"^\d+ of (\d+) mutants caught$"),
-    ),
-    Step("sanitize", "make sanitize", 15, counts.of_sanitizer),
-    Step("dist", "make dist", 10, lines("wheels", r"^dist/.*\.whl$", 1)),
     Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step("deploy", "make check-deploy", 1),
     Step("upstream-bugs", "make upstream-bugs", 2, counts.of_pytest),
+    Step("check", "make check", 2, totals(files=r"^Success: no issues found in (\d+) source files")),
+    *TIERS,
     Step(
         "coverage",
         f"{BRANCHES} report --at-least 95",
@@ -93,7 +94,7 @@ ROWS = [
     Row("mutants", ("mutants",), "{caught} of {mutants} caught"),
     Row(
         "real processes",
-        names(FAULTS),
+        names([FAILPOINTS, *FAULTS]),
         "{faults:,} faults, {kills:,} kills at disk changes, {upgrades:,} upgrades, {calls:,} linearizable calls",
     ),
     Row("system drills", ("drills", "zones"), "{drills} drills"),

@@ -8,7 +8,7 @@ import pytest
 
 from tests.release_check.counts import totals
 from tests.release_check.runner import Results, Step, clean_commit, run
-from tests.release_check.steps import FAULTS, ROWS, STEPS
+from tests.release_check.steps import ROWS, STEPS
 from tests.release_check.table import Row, table
 
 SEEDS = totals(seeds=r"^(\d+) seeds")
@@ -119,4 +119,4 @@ def test_the_steps_have_all_of_make_faults():
     (recipe,) = re.findall(r"^faults:.*\n((?:\t.*\n)+)", (Path(__file__).parents[2] / "Makefile").read_text(), re.M)
     commands = [line.strip().replace("$(BIN)", ".venv/bin").partition(" --")[0] for line in recipe.splitlines()]
 
-    assert set(commands) <= {step.command.partition(" --")[0] for step in FAULTS}
+    assert set(commands) <= {step.command.partition(" --")[0] for step in STEPS}
