@@ -23,7 +23,8 @@ A payments ledger.
 **The id is the idempotency key, for ever.** Choose it before the first attempt, and send the same request until the \
 ledger has answered: it takes effect at most once, through any gateway. In a path, percent-encode the id.
 
-**Amounts** are strings of minor units: `"1234"` with `decimals: 2` is 12.34. **Times** are RFC 3339.
+**Amounts** are strings of minor units: `"1234"` with `decimals: 2` is 12.34. **Times** are RFC 3339. \
+**Integers** have no fraction: `5`, never `5.0`.
 
 **Errors** are RFC 9457 problems. Go by their `happened` and `retry`. A request without a reply has an unknown \
 outcome: send it again.
