@@ -116,6 +116,7 @@ def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(
         for authority in ("nodes-ca.crt", "clients-ca.crt"):
             assert (host / authority).read_bytes() == (pay / "tls" / authority).read_bytes()
     assert "n6" in (pay / "n6" / "cluster.toml").read_text()
+    assert [name for name in ("install.sh", "units/raftpay@.service") if not (pay / "n6" / name).is_file()] == []
 
 
 @pytest.mark.parametrize("written", range(4))
