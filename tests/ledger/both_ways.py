@@ -446,8 +446,8 @@ def main() -> None:
         seeds += 1
         share = counts["compiled"] / counts["sent"]
         print(f"{seeds} seeds, {counts['sent']:,} transfers, {share:.1%} compiled: no difference", flush=True)
-    # A few thousand transfers of a ledger that drops every row at once say little.
-    assert counts["sent"] < 100_000 or share >= COMPILED_SHARE_MIN, "too few transfers took the compiled path"
+    # The share differs widely from seed to seed, so a few say little. test_native.py checks it on fixed ones.
+    assert seeds < 20 or share >= COMPILED_SHARE_MIN, "too few transfers took the compiled path"
 
 
 if __name__ == "__main__":
