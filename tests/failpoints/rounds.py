@@ -7,6 +7,8 @@ from tests.failpoints.cluster import FailpointCluster, until
 
 # Enough for a few snapshots, compactions and segments, and for runs of the id index to be merged.
 AWAKE_BATCHES = 40
+# With fewer, a snapshot may name no segment. The steps of a refill would then come last, when each takes half a minute.
+REFILLED_SEGMENTS_MIN = 10
 
 
 def rounds(cluster: FailpointCluster, *, ends_max: int) -> Iterator[list[str]]:
@@ -56,7 +58,9 @@ def let_it_come_back(cluster: FailpointCluster) -> None:
 def let_it_refill(cluster: FailpointCluster) -> None:
     """It comes back with an empty disk, and fetches the history while old transfers are sent again and reversed."""
     cluster.kill(cluster.victim.name)
-    while min(cluster.first_indexes()) <= 1 or not cluster.files(cluster.healthy()[0], "index/*.lookup"):
+    while len(cluster.files(cluster.healthy()[0], "index/*.lookup")) < REFILLED_SEGMENTS_MIN:
+        cluster.pay()
+    while min(cluster.first_indexes()) <= 1:
         cluster.pay()
     cluster.wipe(cluster.victim.name, force=True)
     cluster.use_old_transfers()
