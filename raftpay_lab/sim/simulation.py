@@ -347,6 +347,7 @@ class Simulation:
     def _recover(self) -> None:
         """Check that all requests are answered, all nodes catch up, and a new write succeeds."""
         self.stopped_s = self.schedule.now_s
+        self.cluster.world.history_supply.is_slow = False
         end_s = self.stopped_s + RECOVERY_S + self.standby.waits_s
         self._pass_time(end_s, lambda: self.workload.is_done)
         answered = self.workload.answered
@@ -357,6 +358,7 @@ class Simulation:
             states = f"{self.cluster.states()}{self.standby.states()}"
             raise self.trace.violated("liveness", f"{RECOVERY_S} s after the last fault: {states}; answered {answered}")
         self.recovered_s = self.schedule.now_s
+        self.cluster.world.history_supply.is_slow = True
         # Wait for the repairs. Also wait for all nodes to catch up again, as expiring holds may add new entries.
         self._pass_time(self.recovered_s + REPAIR_S, lambda: not self._unrepaired() and self._is_caught_up())
         if unrepaired := self._unrepaired():

@@ -30,6 +30,8 @@ class HistorySupply:
     # If true, a node gets only those that a request or an entry waits for.
     is_on_demand: bool = False
     is_stopped: bool = False
+    # Like any fault, the delay of each segment ends while the cluster has to recover in time.
+    is_slow: bool = True
 
     def resume(self) -> None:
         self.is_on_demand = self.is_stopped = False
@@ -71,7 +73,7 @@ class WatchedFetcher(HistoryFetcher):
 
     async def _fetch(self, number: int, *, is_urgent: bool) -> bool:
         end_s = self._loop.time() + self._rng.uniform(*_URGENT_DELAY_S if is_urgent else _DELAY_S)
-        while self._loop.time() < end_s:
+        while self._supply.is_slow and self._loop.time() < end_s:
             self._note_vote()
             await pause(0.1)
         if self._supply.withholds(is_urgent=is_urgent or number in self._wanted):

@@ -9,10 +9,11 @@ from raftpay.raft.configurations import voters
 from raftpay.raft.handover import Handover
 from raftpay.raft.rules.membership import Membership
 from raftpay.replica.start_repair import StartRepair
+from raftpay_lab.sim.faults import partial_history
 from raftpay_lab.sim.faults.lasting_faults import LastingFaults, MinorityFault
 from raftpay_lab.sim.scenarios.backup_scenario import LEASE_S, BackupScenario, ScenarioEnding
 from raftpay_lab.sim.settings import SEALED_EARLY, SimSettings
-from raftpay_lab.sim.simulation import SimPlan, Simulation
+from raftpay_lab.sim.simulation import RECOVERY_S, SimPlan, Simulation
 from raftpay_lab.sim.trace import ViolationError
 from raftpay_lab.sim.world.node import leader_of
 from tests.lab.sim.test_failover import run
@@ -104,6 +105,16 @@ def test_requests_that_wait_for_history_for_ever_delay_no_others() -> None:
 
     assert simulation.standby.missing_at_start
     assert simulation.progress.unanswered_old_payments
+
+
+@pytest.mark.long
+def test_withheld_history_is_not_slowed_down_while_the_cluster_must_recover(monkeypatch) -> None:
+    monkeypatch.setattr(partial_history, "_DELAY_S", (2 * RECOVERY_S, 2 * RECOVERY_S))
+    simulation = simulation_with(LastingFaults(withholds_history=True), requests=100)
+
+    run(simulation)
+
+    assert simulation.invariants.counts.partial_voters
 
 
 def test_two_followers_with_empty_disks_do_not_leave_a_leader_that_commits_alone(monkeypatch) -> None:
