@@ -231,6 +231,7 @@ def test_a_run_named_by_a_mac_is_the_run_of_that_name(office: Office) -> None:
     assert office.has("ann", "bob") == [1000, 1000]
 
 
+@pytest.mark.usefixtures("no_retries")
 def test_other_payments_do_not_wait_for_a_file_that_was_given_up(office: Office) -> None:
     office.node.script = lambda _: Fate.UNAVAILABLE
     given_up = office.pay(SALARIES, "--patience", "0.3")
