@@ -48,8 +48,28 @@ QUIET = ("quiet", "late", FILES_ACCOUNT, "unused")
 ASKED = (*NAMES, *NAMES, *QUIET, AUDIT_ACCOUNT)
 
 
+class PageCache:
+    """Decides which reads of compiled code miss. A page that was missed arrives with the next wait, and no sooner."""
+
+    def __init__(self):
+        self.pages, self._asked = set(), set()
+
+    def has(self, descriptor, offset, size):
+        wanted = {(descriptor, at // PAGE_BYTES) for at in (offset, offset + size - 1)}
+        self._asked |= wanted
+        return wanted <= self.pages
+
+    def deliver(self):
+        self.pages |= self._asked
+
+    def evict(self):
+        self.pages, self._asked = set(), set()
+
+
 class WholeReplies:
     """Runs the queries of CompiledReplies to their end. With `is_cold`, it first drops the files from the page cache.
+
+    The kernel may then deliver a page before the read returns. So tests that count waits call `control_misses`.
 
     `reads` counts the reads of the last attempt, and `waits` the last query's waits for the disk.
     """
@@ -57,17 +77,20 @@ class WholeReplies:
     def __init__(self, ledger, archive, folder):
         self.replies, self._folder = CompiledReplies(ledger, archive), folder
         self.accounts = self.replies.accounts
-        self.is_cold = False
+        self.is_cold, self.cache = False, PageCache()
         self.reads = self.waits = 0
         (folder / "probe").write_bytes(b"x")
-        if not self._is_cached("probe"):
-            pytest.skip("this file system cannot read from the page cache alone")
+        with (folder / "probe").open("rb") as file:
+            if native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is None:
+                pytest.skip("this file system cannot read from the page cache alone")
 
-    def _is_cached(self, name):
-        with (self._folder / name).open("rb") as file:
-            return native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is not None
+    def control_misses(self):
+        # The kernel must have every page, or it would add misses of its own.
+        for path in self._folder.glob("index/*"):
+            path.read_bytes()
+        self.replies._replier.cache.is_cached = self.cache.has
 
-    def evict(self):
+    def _evict_from_kernel(self):
         for path in self._folder.glob("index/*"):
             with path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -82,6 +105,7 @@ class WholeReplies:
                 self.reads = self.replies.reads - before
                 return end.value
             run(job.steps)
+            self.cache.deliver()
             self.waits += 1
             assert self.waits <= ATTEMPTS_MAX
             after_wait()
@@ -89,7 +113,7 @@ class WholeReplies:
     def __getattr__(self, name):
         def ask(*given, **named):
             if self.is_cold:
-                self.evict()
+                self._evict_from_kernel()
             return self.finish(getattr(self.replies, name)(*given, **named))
 
         return ask
@@ -361,10 +385,7 @@ def cold(tmp_path):
         node.seal()
         node.apply(CreateTransfers([]))
         node.open_files()
-        node.quick.evict()
-        if sum(node.quick._is_cached(name) for name in archive.derived if name.startswith("index/")) > 4:
-            pytest.skip("this file system keeps its files in memory")
-        node.quick.evict()
+        node.quick.control_misses()
         yield node
 
 
@@ -396,6 +417,7 @@ def test_later_queries_share_a_wait(cold):
     for wait in quick.replies.account_page(AccountQuery("w7", limit=60), with_balances=False):
         assert not wait.add(AccountQuery("w1", limit=-1))
         wanted = [one for one in wanted if wait.add(one)]
+        quick.cache.deliver()
 
     waits = 0
     for name in WALLETS[::30]:
@@ -411,7 +433,7 @@ def test_the_disk_is_asked_for_a_limited_number_of_pages_at_once(cold):
     queries = [replies.account_page(AccountQuery(name, limit=60), with_balances=False) for name in WALLETS[:10]]
 
     for query in queries:
-        cold.quick.evict()
+        cold.quick.cache.evict()
         next(query, None)
 
     assert DISK_READS_MAX <= replies._disk_reads < DISK_READS_MAX + len(queries)
@@ -434,7 +456,7 @@ def test_a_reply_shows_the_ledger_after_its_last_wait(cold):
 def test_a_query_whose_pages_are_always_evicted_again_is_left_to_the_general_path(cold):
     slices = cold.quick.replies.transfers([f"t{number:05}" for number in range(0, 9000, 150)], "")
 
-    assert cold.quick.finish(slices, after_wait=cold.quick.evict) is None
+    assert cold.quick.finish(slices, after_wait=cold.quick.cache.evict) is None
     assert cold.quick.waits == ATTEMPTS_MAX
 
 

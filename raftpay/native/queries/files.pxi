@@ -221,6 +221,9 @@ cdef class Cache:
     It has `directory_bytes` for the blocks of row-major files' directories. If a read fails or would block, it asks the
     file's Python reader if `may_wait` is set, and raises NotAtOnce otherwise. A read that would block is then added to
     `misses`, and the error is NotCached until those number `misses_max`. `reads` counts the system calls.
+
+    Tests set `is_cached` to a function of a read's descriptor, offset and size, which can turn the read into a miss.
+    Evicting the page is not enough: a fast disk can deliver it before the system call returns.
     """
 
     cdef object _memory
@@ -237,6 +240,7 @@ cdef class Cache:
     cdef readonly int64 reads
     cdef public Misses misses
     cdef public int misses_max
+    cdef public object is_cached
 
     def __cinit__(self, int64 directory_bytes, *, bint may_wait):
         cdef int64 page_bytes = (RECENT_PAGES + UPPER_PAGES) * PAGE_BYTES, row_bytes = RECENT_ROWS * RECORD_BYTES_MAX
@@ -255,7 +259,9 @@ cdef class Cache:
         if file.descriptor < 0 or offset < 0:
             return False
         self.reads += 1
-        cdef long done = read_cached(file.descriptor, to, size, offset)
+        cdef long done = 0
+        if self.is_cached is None or self.is_cached(file.descriptor, offset, size):
+            done = read_cached(file.descriptor, to, size, offset)
         if done == size or done < 0 or self._may_wait:
             return done == size
         if self.misses is None:
