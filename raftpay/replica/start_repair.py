@@ -39,6 +39,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
 from raftpay.storage.snapshots import (
+    LIST_SUFFIX,
     SnapshotInfo,
     SnapshotResult,
     SnapshotStore,
@@ -188,7 +189,8 @@ class _Damage:
         if self.repaired:
             # A start tries only the newest two snapshots, so unusable ones must not hide the base.
             self.store.forget(info.name for info in self.snapshots if info.index > base.log_index)
-        elif not self.files:
+        elif not any(file.name.endswith(LIST_SUFFIX) or is_segment_file(file.name) for file in self.files):
+            # Only named history comes first. Another damaged file may be one that no peer has and no start needs.
             self._remove_unnamed_history()
         return bool(self.repaired)
 

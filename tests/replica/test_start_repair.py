@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from raftpay.errors import CorruptionError
+from raftpay.history.chain import lookup_of
 from raftpay.history.missing import is_partial
 from raftpay.replica.start_repair import StartRepair
 from raftpay.server.node import Node
@@ -15,8 +16,8 @@ from raftpay.storage.snapshots import SnapshotResult
 from tests.server.cluster import STEADY, Cluster, run_scenario, until
 from tests.server.test_members import client_of, with_n4
 from tests.server.test_partial_history import PAID, compact, refilling
-from tests.server.test_scrubbing import IDLE, RunCluster
-from tests.server.test_sealing import SIZES
+from tests.server.test_scrubbing import IDLE, RunCluster, flip
+from tests.server.test_sealing import SIZES, pay
 from tests.server.test_table_files import SIZES as TABLE_SIZES
 from tests.server.test_table_files import files_of, filled
 
@@ -87,6 +88,39 @@ def test_a_node_without_a_snapshot_names_the_file_that_those_of_its_peers_lack(r
 
             with pytest.raises(CorruptionError, match=f"If no node has {name}: copy"):
                 await cluster.start(follower.name, sizes=TABLE_SIZES)
+
+    run_scenario(scenario)
+
+
+def test_history_after_the_snapshots_is_sealed_again_although_no_node_has_a_file_that_is_not_needed(
+    run_cluster: RunCluster,
+) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, IDLE) as (cluster, client):
+            nodes, (follower, _) = list(cluster.nodes.values()), await cluster.followers()
+            replica, paid = follower.replica, 0
+            for segments in (1, 2, 3):
+                await compact(follower)
+                await pay(client, paid, paid := paid + 75)
+                await until(lambda count=segments: replica.archive.segments == count)
+            await until(lambda: replica.ledger.transfer_count == paid)
+            newest, previous = (
+                {file.name for file in info.header.files}
+                for info in (replica.snapshots.newest, replica.snapshots.previous)
+            )
+            (lost,) = (name for name in previous - newest if name.endswith(".summary"))
+            sealed = replica.archive.files[-1].name
+            assert sealed not in newest
+            await cluster.close_node(follower)
+            for node in nodes:
+                (node.node_config.data / lost).unlink(missing_ok=True)
+            flip(follower, sealed, 100)
+            (follower.node_config.data / lookup_of(sealed)).unlink()
+
+            await cluster.start(follower.name, sizes=TABLE_SIZES)
+
+            started = cluster.nodes[follower.name].replica
+            await until(lambda: (started.archive.segments, started.ledger.transfer_count) == (3, paid))
 
     run_scenario(scenario)
 
