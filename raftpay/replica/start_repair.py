@@ -299,8 +299,11 @@ class _Fetcher:
         return False
 
     async def _has(self, peer: str, entries: list[EntryId]) -> bool:
+        """Return whether the peer's log has these entries. For the base, the same snapshot will do."""
         for entry in entries:
-            if await self._read_entry(peer, entry) is None:
+            if await self._read_entry(peer, entry) is not None:
+                continue
+            if entry != self._damage.base or entry not in await self._peers.list_snapshots(peer):
                 return False
         return True
 

@@ -9,7 +9,8 @@ file, superblock.py for the metadata file, and journal_recovery.py for opening a
    next start, and no truncated record ever returns.
 3. After a disk error that leaves the state in doubt, the journal can only be read. A full disk is not such an error:
    the append did not happen, and can be repeated once there is space.
-4. A new file's name is synced together with its first entries, in the same SyncJob.
+4. A new file's name is synced together with its first entries, in the same SyncJob, and in any case before the next
+   segment is written. So a segment that is missing before a written one was not lost by a power failure.
 5. Corrupt data that was rewritten (`rewrite`) counts as synced only after the next sync.
 """
 
@@ -522,6 +523,9 @@ class Journal:
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 1, index, self.last_term)
         name, preparation = segment_name(header.number), None
         try:
+            if not self._active.is_linked:
+                self._disk.fsync_folder("journal")
+                self._active.is_linked = True
             file, preparation = self._allocator.take(
                 name, self._next_size(), size_min=SEGMENT_HEADER_BYTES + needed_bytes
             )

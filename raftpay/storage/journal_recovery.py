@@ -5,18 +5,20 @@
    of its entries is changed.
 2. If K > D and some sector of K ends in zeros, its write did not fully reach the disk. This is a torn tail, and is
    erased durably with everything after it. If all its sectors were written, no power failure explains the error, so the
-   journal is corrupt. It is also corrupt if K or an earlier entry is found later on, as after a misdirected write.
+   journal is corrupt. It is also corrupt if K or an earlier entry is found later on, as after a misdirected write,
+   or if K's segment is missing and a later one was written.
 3. Entries kept beyond D are rewritten and synced before they are relied on. After a failed fsync in the previous
    process, they may exist only in the page cache. The superblock is rewritten first for a similar reason: a killed
    process may not have synced it, and a power failure could then revive a truncation that was completed long ago.
 
 One ambiguity remains. An entry may be synced just before a power failure, with no later record or superblock on disk to
-prove that. If the disk also zeroes the end of one of its sectors, or writes the entry to the wrong file, the entry is
-mistaken for a torn tail. This cannot happen if only the process is killed, because the page cache keeps the superblock.
+prove that. If the disk also zeroes the end of one of its sectors, writes the entry to the wrong file, or loses the
+newest segment, the entry is mistaken for a torn tail. This cannot happen if only the process is killed, because the
+page cache keeps the superblock.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.storage.advice import REBUILD_ADVICE
@@ -35,6 +37,7 @@ from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, segment_n
 from raftpay.storage.superblock import SUPERBLOCK_NAME, Superblock
 
 _ZEROS = bytes(1 << 20)
+_MISSING = "the file is missing"
 
 
 @dataclass(slots=True)
@@ -149,12 +152,14 @@ class _Scan:
         expected = self.superblock.now.first_segment
         for number in numbers:
             if self.fault is None and number != expected:
-                self.record_fault(segment_name(expected), 0, "the file is missing", is_torn=True)
+                self.record_fault(segment_name(expected), 0, _MISSING, is_torn=True)
             expected = number + 1
             file = self.disk.open(segment_name(number))
             self.files.append(file)
             data = file.pread(file.size(), 0)
             self.recovery.bytes_scanned += len(data)
+            if self.fault is not None and self.fault.reason == _MISSING and not _is_zero(data, 0):
+                self.fault = replace(self.fault, is_torn=False)
             is_kept = self.fault is None and self.read_segment(file, number, data, is_newest=number == numbers[-1])
             if not is_kept:
                 self.scan_later_headers(file.name, data, 0)
@@ -240,7 +245,10 @@ class _Scan:
     def cut(self) -> None:
         """Erase the torn tail and everything after it, and remove preallocated segments that were never used."""
         kept = self.segments[-1].number if self.segments else 0
-        self.remove([number for number in self.numbers() if number > kept])
+        # The newest goes first, and durably, so that an interruption leaves no segment missing before a written one.
+        for number in reversed(self.numbers()):
+            if number > kept:
+                self.remove([number])
         if self.fault is None:
             return
         self.recovery.torn_file = self.fault.name

@@ -202,8 +202,15 @@ class SalvagedJournal:
         if (before := self._span_of(index - 1)) is None:
             placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
             return index > self._index_max or (bool(placed) and self._ends_before(max(placed) + 1))
+        if self._is_written_after_a_lost_segment(before.number):
+            return False
         places = (before.number, before.stop), (before.number + 1, SEGMENT_HEADER_BYTES)
         return not any(self._has_damaged_header(*place) for place in places)
+
+    def _is_written_after_a_lost_segment(self, number: int) -> bool:
+        """Return whether this segment or the next is missing, and a later one shows that the journal went on."""
+        lost = next((one for one in (number, number + 1) if one not in self._segments), None)
+        return lost is not None and any(data.strip(b"\0") for one, data in self._segments.items() if one > lost)
 
     def _has_damaged_header(self, number: int, start: int) -> bool:
         data, stop = self._segments.get(number, b""), start + RECORD_HEADER_BYTES

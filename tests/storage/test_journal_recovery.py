@@ -233,6 +233,21 @@ def test_a_missing_segment_is_corruption_wherever_it_was(missing: int) -> None:
         Journal.open(disk, TINY)
 
 
+@pytest.mark.parametrize("operations", range(10))
+def test_no_power_loss_leaves_a_segment_missing_before_a_written_one(operations: int) -> None:
+    """The power fails before several segments are synced, and again while the next start removes them."""
+    for number in range(40):
+        disk = SimDisk(40 * operations + number)
+        journal_of(disk, 120, synced=1)
+        disk.crash()
+        disk.interrupt(operations, PowerLossError())
+        with suppress(PowerLossError):
+            Journal.open(disk, TINY)
+        disk.crash()
+
+        assert Journal.open(disk, TINY).last_index >= 1
+
+
 def test_a_prepared_segment_that_was_not_used_is_removed_without_a_word() -> None:
     disk = SimDisk()
     journal_of(disk, 5, synced=5).close()

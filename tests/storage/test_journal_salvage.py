@@ -55,11 +55,15 @@ class DamagedLog(SimpleNamespace):
     first_gap = _Damage.first_gap
     has_log = _Damage.has_log
 
-    def ask(self, read: Callable[[str], bytes | None]) -> None:
+    def ask(self, read: Callable[[str], bytes | None], snapshots: Sequence[EntryId] = ()) -> None:
         async def read_from_peer(_peer: str, name: str, _size_max: int) -> bytes | None:
             return read(name)
 
-        asyncio.run(_Fetcher(self, SimpleNamespace(read=read_from_peer), 1000, lambda: False)._fetch_entries("n2"))
+        async def list_snapshots(_peer: str) -> Sequence[EntryId]:
+            return snapshots
+
+        peers = SimpleNamespace(read=read_from_peer, list_snapshots=list_snapshots)
+        asyncio.run(_Fetcher(self, peers, 1000, lambda: False)._fetch_entries("n2"))
 
 
 def damaged_log(disk: SimDisk, snapshot: EntryId = NO_SNAPSHOT, term: int = 4) -> DamagedLog:
@@ -105,6 +109,37 @@ def test_any_lost_segment_is_repaired() -> None:
         disk.lose(name)
 
         assert (repair(disk, log), entries(disk)) == (None, log), name
+
+
+@pytest.mark.parametrize("known_count", [1, 30, 60])
+def test_entries_in_and_behind_a_lost_segment_are_kept_although_nothing_shows_their_sync(known_count: int) -> None:
+    log = log_of([1] * 40 + [2] * 40 + [4] * 40)
+    names = [name for name in segments_of(disk_with(log)) if disk_with(log).used_bytes(name)]
+    for name in names[:-1]:
+        disk = disk_with(log[:known_count])
+        with closing(Journal.open(disk, TINY)) as journal:
+            for entry in log[known_count:]:
+                journal.append(entry.index, entry.term, entry.payload)
+            journal.sync()
+        forget_hint(disk)
+        disk.lose(name)
+
+        assert (repair(disk, log), entries(disk)) == (None, log), name
+
+
+def test_a_lost_end_is_taken_from_a_peer_whose_log_begins_right_after_the_same_snapshot() -> None:
+    log, snapshot = log_of(TERMS), EntryId(3, 1)
+    disk = disk_with(log)
+    disk.lose(SEGMENT)
+    damage = damaged_log(disk, snapshot)
+
+    damage.ask(served(log[3:]).get, snapshots=[EntryId(2, 1)])
+    assert damage.first_gap == Gap(4, range(1, 5), (snapshot, EntryId(8, 4)))
+    damage.ask(served(log[3:]).get, snapshots=[snapshot])
+    assert damage.first_gap is None
+    damage.journal.write(snapshot)
+
+    assert entries(disk) == log[3:]
 
 
 def test_a_journal_without_any_intact_entry_is_repaired() -> None:
