@@ -299,11 +299,12 @@ class _Fetcher:
         return False
 
     async def _has(self, peer: str, entries: list[EntryId]) -> bool:
-        """Return whether the peer's log has these entries. For the base, the same snapshot will do."""
+        """Return whether the peer's log has these entries. For the base before a gap, the same snapshot will do."""
         for entry in entries:
             if await self._read_entry(peer, entry) is not None:
                 continue
-            if entry != self._damage.base or entry not in await self._peers.list_snapshots(peer):
+            is_base_before_gap = entry == self._damage.base and entry != entries[-1]
+            if not is_base_before_gap or entry not in await self._peers.list_snapshots(peer):
                 return False
         return True
 

@@ -522,10 +522,9 @@ class Journal:
         """Start writing to the next segment. A DiskFullError leaves the journal unchanged."""
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 1, index, self.last_term)
         name, preparation = segment_name(header.number), None
+        if not self._active.is_linked:
+            self._link_active()
         try:
-            if not self._active.is_linked:
-                self._disk.fsync_folder("journal")
-                self._active.is_linked = True
             file, preparation = self._allocator.take(
                 name, self._next_size(), size_min=SEGMENT_HEADER_BYTES + needed_bytes
             )
@@ -542,6 +541,17 @@ class Journal:
         self._active = segment
         self._prepare_at = segment.size // 2
         return segment
+
+    def _link_active(self) -> None:
+        """Make the active segment's name durable. No fsync counts after a failed one, even on a full disk."""
+        try:
+            self._disk.fsync_folder("journal")
+            self._failure = self._gate.failure
+        except StorageError as error:
+            self._failure = error
+        if self._failure is not None:
+            raise self._refusal()
+        self._active.is_linked = True
 
     def _erase_half_written(self, segment: JournalSegment, start: int, stop: int) -> None:
         try:

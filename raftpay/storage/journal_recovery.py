@@ -300,6 +300,8 @@ def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], J
     scan = _Scan(disk, superblock)
     try:
         superblock.store_durably()
+        # A killed process may have removed segments without syncing the folder. They must not return.
+        disk.fsync_folder("journal")
         scan.finish_reset()
         scan.finish_compaction()
         scan.finish_truncation()

@@ -97,7 +97,8 @@ class SalvagedJournal:
         found_max = self._found[-1] if self._found else self._synced_index
         self.last_index = max(self._synced_index, found_max)
         # No entry beyond this one can have been in the journal, whatever its damaged end was.
-        self._index_max = max(self._synced_index, found_max + sum(map(_records_max, self._unexplained())))
+        written_max = max(found_max, max(self._segment_starts, default=1) - 1)
+        self._index_max = max(self._synced_index, written_max + sum(map(_records_max, self._unexplained())))
 
     def _open_superblock(self) -> Superblock:
         if (superblock := Superblock.open(self._disk, self._cluster)) is None:
@@ -202,15 +203,17 @@ class SalvagedJournal:
         if (before := self._span_of(index - 1)) is None:
             placed = [earlier for earlier, record in self._records.items() if earlier < index and record.span]
             return index > self._index_max or (bool(placed) and self._ends_before(max(placed) + 1))
-        if self._is_written_after_a_lost_segment(before.number):
+        if self._is_in_lost_segment(index, before.number):
             return False
         places = (before.number, before.stop), (before.number + 1, SEGMENT_HEADER_BYTES)
         return not any(self._has_damaged_header(*place) for place in places)
 
-    def _is_written_after_a_lost_segment(self, number: int) -> bool:
-        """Return whether this segment or the next is missing, and a later one shows that the journal went on."""
-        lost = next((one for one in (number, number + 1) if one not in self._segments), None)
-        return lost is not None and any(data.strip(b"\0") for one, data in self._segments.items() if one > lost)
+    def _is_in_lost_segment(self, index: int, number: int) -> bool:
+        """Return whether segment `number` or the next is missing, and a later one shows that `index` was written."""
+        later = [one for first_index, one in self._segment_starts.items() if first_index > index]
+        if (found := self._next_found(index)) and (span := self._span_of(found.log_index)):
+            later.append(span.number)
+        return any(lost not in self._segments and lost < max(later, default=0) for lost in (number, number + 1))
 
     def _has_damaged_header(self, number: int, start: int) -> bool:
         data, stop = self._segments.get(number, b""), start + RECORD_HEADER_BYTES

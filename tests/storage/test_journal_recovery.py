@@ -13,6 +13,7 @@ from raftpay.errors import (
     CorruptionError,
     DamagedFileError,
     DataDirectoryError,
+    DiskFullError,
     FormatVersionError,
     StorageError,
     UnreadableError,
@@ -246,6 +247,41 @@ def test_no_power_loss_leaves_a_segment_missing_before_a_written_one(operations:
         disk.crash()
 
         assert Journal.open(disk, TINY).last_index >= 1
+
+
+def test_segments_that_a_killed_process_removed_do_not_return_after_a_power_loss() -> None:
+    for number, operations in itertools.product(range(10), range(12)):
+        disk = SimDisk(12 * number + operations)
+        journal = journal_of(disk, 120, synced=1)
+
+        def remove_and_die(segments: list, remove: Callable[[list], None] = journal._remove) -> None:
+            remove(segments)
+            raise InterruptedError
+
+        journal._remove = remove_and_die
+        with pytest.raises(InterruptedError):
+            journal.truncate_from(2)
+        disk.interrupt(operations, PowerLossError())
+        with suppress(PowerLossError):
+            Journal.open(disk, TINY)
+        disk.crash()
+
+        assert Journal.open(disk, TINY).last_index == 1
+
+
+def test_a_failed_sync_of_a_full_segments_name_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_folder: str) -> None:
+        raise DiskFullError("no space left")
+
+    disk = SimDisk()
+    journal = journal_of(disk, 1, synced=1)
+    with monkeypatch.context() as patch, suppress(StorageError):
+        patch.setattr(disk, "fsync_folder", refuse)
+        for index in range(2, 120):
+            journal.append(index, 1, bytes(100))
+
+    with pytest.raises(StorageError, match="accepts nothing more"):
+        journal.append(journal.last_index + 1, 1, bytes(100))
 
 
 def test_a_prepared_segment_that_was_not_used_is_removed_without_a_word() -> None:

@@ -127,6 +127,23 @@ def test_entries_in_and_behind_a_lost_segment_are_kept_although_nothing_shows_th
         assert (repair(disk, log), entries(disk)) == (None, log), name
 
 
+@pytest.mark.parametrize("covered_count", [0, 5])
+def test_a_later_segment_with_only_its_header_shows_where_a_lost_one_ended(covered_count: int) -> None:
+    log, disk = log_of([4] * 120), SimDisk()
+    with closing(Journal.open(disk, TINY)) as journal:
+        for entry in log:
+            journal.append(entry.index, entry.term, entry.payload)
+        journal.sync()
+        lost, newest = journal._segments[-2:]
+    forget_hint(disk)
+    disk.lose(lost.file.name)
+    overwrite(disk, newest.file.name, FIRST, bytes(newest.size - FIRST))
+    kept, base = log[: newest.first_index - 1], lost.first_index - 1 + covered_count
+
+    assert repair(disk, kept, EntryId(base, 4)) is None
+    assert entries(disk)[-1] == kept[-1]
+
+
 def test_a_lost_end_is_taken_from_a_peer_whose_log_begins_right_after_the_same_snapshot() -> None:
     log, snapshot = log_of(TERMS), EntryId(3, 1)
     disk = disk_with(log)
