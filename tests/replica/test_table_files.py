@@ -359,3 +359,17 @@ def test_many_details_in_files_are_read_in_slices_and_can_be_measured() -> None:
     assert None in list(details.read(range(150)))
     assert run_slices(details.read(range(150))) == run_slices(plain.read(range(150)))
     assert details.metadata_bytes(7, 145) == plain.metadata_bytes(7, 145) > 0
+
+
+@pytest.mark.parametrize("name", ["a99999", "other"])
+def test_a_listing_that_waits_for_details_sees_the_accounts_that_were_opened_meanwhile(name: str) -> None:
+    node, query = Node(), AccountsQuery(prefix="a", limit=50)
+    node.open_accounts(30)
+    node.snapshot()
+    node.restart()
+    slices = node.replica.ledger.queries.list_accounts(query)
+    assert any(isinstance(step, DiskJob) for step in slices)
+
+    node.apply(CreateAccounts([Account(name, "EUR")]))
+
+    assert run_slices(slices) == node.plain.list_accounts(query)

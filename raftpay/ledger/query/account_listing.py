@@ -48,7 +48,11 @@ class AccountLister:
         while (
             found := self._try_choose(rows, query, known, count_max=query.limit, size_max=self._metadata_max)
         ) is None:
+            count = len(self._accounts)
             yield from self._read_more(rows, query, known)
+            if end == count < len(self._accounts):
+                # Accounts were opened meanwhile, and the page would have reached them.
+                rows, end = yield from self._with_prefix(query, first)
         if len(found) == query.limit or sum(found.values()) > self._metadata_max:
             end = max(found) + 1
         return [self._accounts.record(row, known.get(row)) for row in found], end if end < len(self._accounts) else None
