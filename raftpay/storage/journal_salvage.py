@@ -84,6 +84,8 @@ class SalvagedJournal:
         self._segments: dict[int, bytes] = {}
         # The number of each segment with an intact header, by its first index.
         self._segment_starts: dict[int, int] = {}
+        # The term of the entry before each of these segments, by its index.
+        self._terms_before_segments: dict[int, int] = {}
         self._salt = self._synced_index = 0
         # The last entry with an intact header. If there is none, it is the entry before the last segment.
         self.last_found = EntryId(0, 0)
@@ -117,6 +119,7 @@ class SalvagedJournal:
             with suppress(CorruptionError):
                 if (head := decode_segment_header(data, segment_name(number), self._cluster)) and head.number == number:
                     self._segment_starts[head.first_index] = number
+                    self._terms_before_segments[head.first_index - 1] = head.previous_term
                     if not self._records:
                         self.last_found = EntryId(head.first_index - 1, head.previous_term)
             for start, header in find_headers(data, 0, self._salt):
@@ -187,6 +190,9 @@ class SalvagedJournal:
         if (term := self.term_at(index)) is not None:
             return Gap(index, range(term, term + 1))
         if (later := self._next_found(index)) is not None:
+            # A segment's header names the entry before it, which more peers have.
+            if (term := self._terms_before_segments.get(later.log_index - 1)) is not None:
+                later = EntryId(later.log_index - 1, term)
             witnesses: tuple[EntryId, ...] = (later,)
         else:
             # The end of the log is lost. The log of the current term's leader may replace it, as in replication.

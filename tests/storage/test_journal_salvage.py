@@ -144,6 +144,16 @@ def test_a_later_segment_with_only_its_header_shows_where_a_lost_one_ended(cover
     assert entries(disk)[-1] == kept[-1]
 
 
+def test_a_gap_before_a_segment_is_filled_from_a_peer_whose_log_ends_with_the_gap() -> None:
+    log = log_of([1] * 10 + [2] * 50)
+    disk = disk_with(log)
+    with closing(Journal.open(disk, TINY)) as journal:
+        count = journal._segments[0].last_index
+    disk.lose(SEGMENT)
+
+    assert (repair(disk, log[:count]), entries(disk)) == (None, log)
+
+
 def test_a_lost_end_is_taken_from_a_peer_whose_log_begins_right_after_the_same_snapshot() -> None:
     log, snapshot = log_of(TERMS), EntryId(3, 1)
     disk = disk_with(log)
