@@ -99,6 +99,15 @@ class _Holdings:
         return not disk.is_damaged_within(place.name, place.start, place.stop)
 
     @property
+    def last_index(self) -> int:
+        return max([*(index for index, _ in self.entries), *(info.index for info in self.snapshots)], default=0)
+
+    @property
+    def compacted_index(self) -> int:
+        """The last entry that only a snapshot has."""
+        return min(self.entries)[0] - 1 if self.entries else self.last_index
+
+    @property
     def table_files(self) -> list[str]:
         return [file.name for file in self.snapshots[0].header.table_files] if self.snapshots else []
 
@@ -115,7 +124,10 @@ class _Scatterer:
 
     def __init__(self, rng: random.Random, nodes: list[_Holdings], *, is_power_lost: bool) -> None:
         self._rng, self._nodes, self._is_power_lost = rng, nodes, is_power_lost
-        self._keeper = rng.choice([node for node in nodes if node.has_state])
+        whole = [node for node in nodes if node.has_state]
+        # Otherwise the other nodes' snapshots would be the only copies of some entries.
+        compacted_index = max(node.compacted_index for node in nodes)
+        self._keeper = rng.choice([node for node in whole if node.last_index >= compacted_index] or whole)
 
     def strike(self) -> None:
         ways = [self._entry, self._entry, self._snapshots, self._table_file, self._sealed_file, self._derived_file]

@@ -245,6 +245,8 @@ class SimStandby:
             if process is not None and process.is_open
         ]
         self._follow_advice(cluster, " ".join(info.problem for info in followings if info is not None))
+        # A later command may have set the corrupted limit anew, which leaves nothing to notice.
+        self._is_wrong = self._is_wrong and _newest_samples(cluster).isdisjoint(_newest_samples(self._first))
         self._schedule.after(RETRY_S, self._look, cluster)
 
     def _follow_advice(self, cluster: SimCluster | None, advice: str) -> None:
@@ -438,3 +440,10 @@ class SimStandby:
         self._backup.check_missing(first, ledger)
         self._backup.check_lease(self._first.world.history, self.epoch.time)
         return ledger, lost
+
+
+def _newest_samples(cluster: SimCluster) -> set[tuple[int, int]]:
+    """Return each running node's newest digest, with the primary's log index."""
+    processes = [member.process for member in cluster.members]
+    machines = [process.replica.machine for process in processes if process is not None and process.is_open]
+    return {machine.samples[-1] for machine in machines if machine.samples}
