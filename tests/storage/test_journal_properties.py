@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from traceback import extract_tb
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -150,6 +151,7 @@ def test_after_an_error_at_any_operation_nothing_more_is_acknowledged_or_all_goe
     for moment in range(operations_of_the_story()):
         disk = SimDisk(moment)
         bench = Bench(disk)
+        error.__traceback__ = None
         disk.interrupt(moment, error)
 
         # A failed preparation is not told: the append that needs the segment makes it itself.
@@ -159,7 +161,9 @@ def test_after_an_error_at_any_operation_nothing_more_is_acknowledged_or_all_goe
         if bench.pending[0] == "append":
             bench.check_equal()
             bench.check_content()
-            assert is_usable(bench.journal) == isinstance(error, DiskFullError)
+            # An append that leaves a segment may sync its name. A failed fsync is fatal even on a full disk.
+            is_of_fsync = any(frame.name == "fsync_folder" for frame in extract_tb(error.__traceback__))
+            assert is_usable(bench.journal) == (isinstance(error, DiskFullError) and not is_of_fsync)
         bench.journal.close()
         bench.recover([])
 
