@@ -284,6 +284,28 @@ def test_a_failed_sync_of_a_full_segments_name_is_not_repeated(monkeypatch: pyte
         journal.append(journal.last_index + 1, 1, bytes(100))
 
 
+def test_a_full_segments_name_does_not_count_as_synced_after_a_sync_job_has_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(_folder: str) -> None:
+        raise StorageError("input/output error")
+
+    disk = SimDisk()
+    journal = journal_of(disk, 1, synced=1)
+    while len(journal._segments) == 1:
+        journal.append(journal.last_index + 1, 1, bytes(100))
+    with monkeypatch.context() as patch:
+        patch.setattr(disk, "fsync_folder", refuse)
+        with pytest.raises(StorageError):
+            journal.begin_sync().run()
+
+    with suppress(StorageError):
+        for _ in range(200):
+            journal.append(journal.last_index + 1, 1, bytes(100))
+
+    assert len(journal._segments) == 2
+
+
 def test_a_prepared_segment_that_was_not_used_is_removed_without_a_word() -> None:
     disk = SimDisk()
     journal_of(disk, 5, synced=5).close()

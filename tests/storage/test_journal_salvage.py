@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from itertools import combinations
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from raftpay.errors import CorruptionError
 from raftpay.raft.io.file_transfer import entry_name
 from raftpay.replica.start_repair import _Damage, _Fetcher
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import cluster_hash, encode_record
 from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
@@ -127,6 +129,22 @@ def test_entries_in_and_behind_a_lost_segment_are_kept_although_nothing_shows_th
         assert (repair(disk, log), entries(disk)) == (None, log), name
 
 
+def test_real_files_behind_a_lost_segment_are_kept_until_a_peer_fills_the_hole(tmp_path: Path) -> None:
+    log, disk = log_of([1] * 40 + [2] * 40 + [4] * 40), RealDisk(tmp_path)
+    with closing(Journal.open(disk, TINY)) as journal:
+        marks = (tmp_path / "journal/marks").read_bytes()
+        for entry in log:
+            journal.append(entry.index, entry.term, entry.payload)
+        journal.sync()
+        lost = journal._segments[-2]
+    # A power cut loses the hint of what was synced, which is written without an fsync.
+    (tmp_path / "journal/marks").write_bytes(marks)
+    (tmp_path / lost.file.name).unlink()
+
+    assert repair(disk, []).index == lost.first_index
+    assert (repair(disk, log), entries(disk)) == (None, log)
+
+
 @pytest.mark.parametrize("covered_count", [0, 5])
 def test_a_later_segment_with_only_its_header_shows_where_a_lost_one_ended(covered_count: int) -> None:
     log, disk = log_of([4] * 120), SimDisk()
@@ -167,6 +185,18 @@ def test_a_lost_end_is_taken_from_a_peer_whose_log_begins_right_after_the_same_s
     damage.journal.write(snapshot)
 
     assert entries(disk) == log[3:]
+
+
+def test_a_peers_snapshot_does_not_stand_in_for_the_entry_after_a_gap() -> None:
+    snapshot = EntryId(3, 1)
+
+    async def answer(value: object) -> object:
+        return value
+
+    peers = SimpleNamespace(read=lambda *_: answer(None), list_snapshots=lambda _peer: answer([snapshot]))
+    fetcher = _Fetcher(DamagedLog(base=snapshot), peers, 1000, lambda: False)
+
+    assert not asyncio.run(fetcher._has("n2", [snapshot]))
 
 
 def test_a_journal_without_any_intact_entry_is_repaired() -> None:
