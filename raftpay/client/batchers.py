@@ -228,10 +228,11 @@ class Batcher(ABC, Generic[ResultsT]):
         return call
 
     def _check_turn(self) -> None:
-        if not self._unchecked or self._encode is None:
+        if self._encode is None:
             return
-        turn, self._unchecked = self._unchecked, {}
-        for call, batch in zip(turn, encode_each(self._encode, list(turn.values())), strict=True):
+        # `_encode` refers to the client, which its session must not keep alive.
+        turn, encode, self._unchecked, self._encode = self._unchecked, self._encode, {}, None
+        for call, batch in zip(turn, encode_each(encode, list(turn.values())), strict=True):
             if isinstance(batch, Exception):
                 call.fail(batch)
             else:

@@ -1,13 +1,16 @@
 """What a gateway's requests share in one turn changes none of their bytes or errors."""
 
 import asyncio
+import enum
+import gc
+import weakref
 from functools import partial
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftpay import Rejected, Transaction, Transfer, TransferFlag
+from raftpay import Account, Rejected, Transaction, Transfer, TransferFlag
 from raftpay.client import batchers, turns
 from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, encode_ids
 from raftpay.client.record_client import RecordClient
@@ -55,13 +58,36 @@ def test_each_item_gets_the_bytes_or_the_error_that_it_would_get_alone(kind, pla
     encode, choices = KINDS[kind]
     items = [choices[place % len(choices)] for place in places]
 
-    assert shown(turns.encode_each(encode, items)) == shown(turns._attempt(encode, [item]) for item in items)
+    assert shown(turns.encode_each(encode, items)) == shown(turns._encode_alone(encode, item) for item in items)
 
 
 def test_more_events_than_a_request_holds_each_get_their_bytes():
     encode, count = KINDS["transfers"][0], BATCH_EVENTS_MAX + 1
 
     assert turns.encode_each(encode, [PLAIN] * count) == encode([PLAIN]) * count
+
+
+def test_flags_that_can_only_be_encoded_fail_no_other_call():
+    encode, odd = KINDS["transfers"][0], Transfer("odd", "a", "b", 1, flags=enum.Enum("Flags", {"NONE": 0}).NONE)
+
+    assert turns.encode_each(encode, [odd, PLAIN]) == [*encode([odd]), *encode([PLAIN])]
+
+
+def test_a_turn_keeps_neither_its_calls_nor_its_client_alive():
+    (error,) = turns.encode_each(KINDS["transfers"][0], [TRANSFERS[-1]])
+    assert (error.__traceback__, error.__cause__, error.__context__) == (None, None, None)
+
+    async def test():
+        async with peers(1) as (node,):
+            client = RecordClient([node.address])
+            await asyncio.gather(*map(client.make_transfer, TRANSFERS[:2]))
+            reference = weakref.ref(client)
+            del client
+            gc.collect()
+
+            assert reference() is None
+
+    run_unhurried(test())
 
 
 def test_a_linked_transfer_of_a_turn_is_not_chained_to_the_next_callers():
@@ -81,12 +107,17 @@ def test_a_linked_transfer_of_a_turn_is_not_chained_to_the_next_callers():
         lambda client, id_: client.make_transfer(Transfer(id_, "a", "b", 1, flags=TransferFlag.PENDING)),
         lambda client, id_: client.create_transaction(Transaction(id_, [PLAIN, PLAIN])),
         lambda client, id_: client.lookup_transfers([id_]),
+        lambda client, id_: client.make_account(Account(id_, "EUR")),
     ],
-    ids=["transfers", "holds", "transactions", "lookups"],
+    ids=["transfers", "holds", "transactions", "lookups", "accounts"],
 )
 def test_a_turn_is_checked_once_and_an_invalid_call_fails_while_no_node_answers(call, monkeypatch):
-    counts, attempt = [], turns._attempt
-    monkeypatch.setattr(turns, "_attempt", lambda encode, items: counts.append(len(items)) or attempt(encode, items))
+    counts = []
+
+    def counted(encode, items):
+        return turns.encode_each(lambda some: counts.append(len(some)) or encode(some), items)
+
+    monkeypatch.setattr(batchers, "encode_each", counted)
     monkeypatch.setattr(batchers, "LINGER_S", 3600)
 
     async def test():
