@@ -19,9 +19,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, cast
 
-from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, DivergedLedgerError
+from raftpay.history.chain import DERIVED_FOLDER, is_catalog, lookup_of, number_in
 from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
-from raftpay.history.chain import lookup_of
 from raftpay.history.chain_reader import try_read_lookup_header
 from raftpay.history.files import is_intact
 from raftpay.history.missing import is_partial, read_marker
@@ -198,10 +198,15 @@ class _Damage:
         """Remove the files of history that the error names, if they were sealed after the snapshots."""
         disk = self.store.disk
         named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
-        for name in (f"{ARCHIVE_FOLDER}/{name}" for name in disk.list(ARCHIVE_FOLDER)):
+        lost = [self._error.name] if isinstance(self._error, DamagedFileError) else []
+        for name in dict.fromkeys([*lost, *_names_in(disk, ARCHIVE_FOLDER)]):
             if is_segment_file(name) and name in str(self._error) and name not in named:
-                disk.remove(name)
-                self.note_repaired(name)
+                # A start trusts a catalog without looking for its segments.
+                catalogs = filter(is_catalog, _names_in(disk, DERIVED_FOLDER))
+                later = [catalog for catalog in catalogs if number_in(catalog) >= number_in(name)]
+                for removed in filter(disk.exists, [*later, name]):
+                    disk.remove(removed)
+                    self.note_repaired(removed)
 
 
 class _Fetcher:
@@ -374,6 +379,10 @@ def _damaged_files(store: SnapshotStore, error: CorruptionError) -> list[StateFi
         if is_damaged:
             damaged.setdefault(file.name, file)
     return list(damaged.values())
+
+
+def _names_in(disk: Disk, folder: str) -> list[str]:
+    return [f"{folder}/{name}" for name in disk.list(folder)]
 
 
 def _is_suspect(disk: Disk, name: str, error: CorruptionError) -> bool:

@@ -6,7 +6,9 @@ from functools import partial
 import pytest
 
 from raftpay.errors import CorruptionError
+from raftpay.history.archive import Archive
 from raftpay.history.chain import lookup_of
+from raftpay.history.files import is_intact
 from raftpay.history.missing import is_partial
 from raftpay.replica.start_repair import StartRepair
 from raftpay.server.node import Node
@@ -121,6 +123,39 @@ def test_history_after_the_snapshots_is_sealed_again_although_no_node_has_a_file
 
             started = cluster.nodes[follower.name].replica
             await until(lambda: (started.archive.segments, started.ledger.transfer_count) == (3, paid))
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "flipped"])
+def test_history_after_the_snapshots_is_sealed_again_although_a_catalog_lists_it(
+    run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch, is_lost: bool
+) -> None:
+    monkeypatch.setattr(Archive, "list_segments", 2)
+
+    async def scenario() -> None:
+        async with filled(run_cluster, IDLE) as (cluster, client):
+            follower, _ = await cluster.followers()
+            replica, paid, data = follower.replica, 0, follower.node_config.data
+            for segments in (1, 2):
+                await compact(follower)
+                await pay(client, paid, paid := paid + 75)
+                await until(lambda count=segments: replica.archive.segments == count)
+            await until(lambda: replica.ledger.transfer_count == paid and any(data.glob("index/*.catalog")))
+            sealed = replica.archive.files[-1].name
+            await cluster.close_node(follower)
+            flip(follower, sealed, 100)
+            if is_lost:
+                (data / sealed).unlink()
+            for path in data.glob("index/*"):
+                if path.suffix != ".catalog":
+                    path.unlink()
+
+            await cluster.start(follower.name, sizes=TABLE_SIZES)
+
+            started = cluster.nodes[follower.name].replica
+            await until(lambda: (started.archive.segments, started.ledger.transfer_count) == (2, paid))
+            assert is_intact(started.disk, started.archive.files[-1])
 
     run_scenario(scenario)
 
