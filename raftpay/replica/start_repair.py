@@ -367,15 +367,21 @@ def _advice(damage: _Damage, peers: FilePeer) -> str:
 
 
 def _damaged_files(store: SnapshotStore, error: CorruptionError) -> list[StateFile]:
-    """Return the snapshots' files that are missing or damaged. Of the history, read only what a start has to read."""
+    """Return the named files that are missing or damaged. Of the history, read only what a start has to read."""
     disk, damaged = store.disk, dict[str, StateFile]()
-    may_lack_segments = is_partial(disk)
-    named = dict.fromkeys(file for info in (store.newest, store.previous) if info for file in info.header.files)
-    for file, is_here in expand_file_lists(disk, named):
+    try:
+        marked = read_marker(disk) if is_partial(disk) else []
+    except CorruptionError:
+        return []  # No peer has this node's marker, so nothing that is fetched would let it start.
+    # A node that is still fetching history can start without the marked segments, but needs all later ones.
+    postponed_max = max((number_in(file.name) for file in marked), default=-1)
+    named = [file for info in (store.newest, store.previous) if info for file in info.header.files]
+    named += [file for file in marked if not is_segment_file(file.name)]
+    for file, is_here in expand_file_lists(disk, dict.fromkeys(named)):
         if is_here:
             is_damaged = _is_suspect(disk, file.name, error) and not is_intact(disk, file)
         else:
-            is_damaged = not (may_lack_segments and is_segment_file(file.name))
+            is_damaged = not (is_segment_file(file.name) and number_in(file.name) <= postponed_max)
         if is_damaged:
             damaged.setdefault(file.name, file)
     return list(damaged.values())

@@ -9,7 +9,7 @@ from raftpay.errors import CorruptionError
 from raftpay.history.archive import Archive
 from raftpay.history.chain import lookup_of
 from raftpay.history.files import is_intact
-from raftpay.history.missing import is_partial
+from raftpay.history.missing import MARKER, is_partial, read_marker
 from raftpay.replica.start_repair import StartRepair
 from raftpay.server.node import Node
 from raftpay.storage.atomic_files import run_steps
@@ -17,9 +17,9 @@ from raftpay.storage.disk import RealDisk
 from raftpay.storage.snapshots import SnapshotResult
 from tests.server.cluster import STEADY, Cluster, run_scenario, until
 from tests.server.test_members import client_of, with_n4
-from tests.server.test_partial_history import PAID, compact, refilling
+from tests.server.test_partial_history import PAID, compact, new, refilling
 from tests.server.test_scrubbing import IDLE, RunCluster, flip
-from tests.server.test_sealing import SIZES, pay
+from tests.server.test_sealing import SIZES, pay, results_of
 from tests.server.test_table_files import SIZES as TABLE_SIZES
 from tests.server.test_table_files import files_of, filled
 
@@ -43,6 +43,41 @@ def test_a_node_that_lacks_history_takes_a_snapshot_without_it(run_cluster: RunC
             assert (replica.ledger.transfer_count, is_partial(replica.disk)) == (PAID, True)
             refill.give_back()
             await until(lambda: not is_partial(replica.disk))
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("lost", ["a segment of its own", "a summary that only its marker names", "its marker"])
+def test_a_node_that_lacks_history_fetches_what_else_its_start_needs(run_cluster: RunCluster, lost: str) -> None:
+    async def scenario() -> None:
+        async with refilling(run_cluster) as refill:
+            cluster, wiped, data = refill.cluster, refill.wiped, refill.wiped.node_config.data
+            client, replica, paid = await cluster.client(refill.leader), wiped.replica, PAID
+            marked = {file.name for file in read_marker(replica.disk)}
+            while replica.archive.segments < 8:
+                assert not any(await results_of(client, *map(new, range(paid, paid + 20))))
+                paid += 20
+                await until(lambda count=paid: replica.ledger.transfer_count == count and not replica.ledger.segments())
+            for _ in range(2):
+                assert await results_of(client, new(paid)) == [0]
+                await until(lambda count=paid: replica.ledger.transfer_count > count)
+                await compact(wiped)
+                paid += 1
+            await until(lambda: refill.leader.replica.archive.segments == 8)
+            named = {file.name for file in replica.snapshots.previous.header.files}
+            own = replica.archive.files[-1].name
+            await cluster.close_node(wiped)
+            if lost == "its marker":
+                (data / MARKER).write_bytes(b"damaged")
+                with pytest.raises(CorruptionError, match=r"missing\.list.*node rebuild"):
+                    await cluster.start(wiped.name, sizes=SIZES)
+                return
+            (data / (own if "segment" in lost else min(marked - named))).unlink()
+
+            await cluster.start(wiped.name, sizes=SIZES)
+
+            started = cluster.nodes[wiped.name].replica
+            assert (started.ledger.transfer_count, is_partial(started.disk)) == (paid, True)
 
     run_scenario(scenario)
 
