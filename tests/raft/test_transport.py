@@ -572,6 +572,19 @@ def test_a_refusal_for_the_protocol_version_says_which_side_to_upgrade(theirs: i
     assert f"n2, which runs {age} release" in version_problem(reason)
 
 
+@pytest.mark.parametrize("address", ["", "no port", "host:0", "2\x07:n"])
+def test_an_unknown_caller_whose_address_cannot_be_dialled_is_refused_and_forgotten(address: str) -> None:
+    async def test(peers: list[Peer]) -> None:
+        reply, *stream = await greet(peers[0], hello_from("n9", "n1", address=address, members_index=6))
+        await wait_hung_up(*stream)
+        peers[0].transport.set_peers({"n2": peers[0].options.peers["n2"]})
+
+        assert f"n9 gives the address {address!r}, expected host:port" in reply.refusal
+        assert [*peers[0].transport._diallers] == ["n2"]
+
+    with_peers(test, started=1)
+
+
 def test_nothing_is_heard_after_a_refused_hello() -> None:
     async def test(peers: list[Peer]) -> None:
         _, *stream = await greet(peers[0], hello_from("n9", "n1"), hello_from("n2", "n1"), Vote(1))

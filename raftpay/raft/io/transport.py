@@ -490,8 +490,10 @@ class PeerTransport:
         if message.sender in self._cut_from:
             connection.close()
             return
-        reason = self._misnamed(connection, message) or refusal(
-            self._events.hello(message.sender), message, self._diallers
+        reason = (
+            self._misnamed(connection, message)
+            or refusal(self._events.hello(message.sender), message, self._diallers)
+            or self._bad_address(message)
         )
         connection.send(*_framed(HelloReply(reason)))
         if reason:
@@ -520,6 +522,15 @@ class PeerTransport:
             return ""
         assert connection.transport is not None
         return self._options.tls.name_mismatch(connection.transport.get_extra_info("peercert"), hello.sender)
+
+    def _bad_address(self, hello: Hello) -> str:
+        """Return why an unlisted caller cannot be dialled at the address in its hello, or "" if it can."""
+        try:
+            if hello.sender not in self._diallers:
+                split_address(hello.address)
+        except ValueError:
+            return f"{hello.sender} gives the address {hello.address[:80]!r}, expected host:port: correct its `peer`"
+        return ""
 
     def _on_part(self, connection: _Connection) -> None:
         if connection.peer is not None:
