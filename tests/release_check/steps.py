@@ -43,12 +43,16 @@ FAULTS = [
     Step("upkeep", f"{PYTHON} -m tests.faults.upkeep", 2, totals(payments=r"^([\d,]+) acknowledged, lost 0")),
 ]
 # What no tier runs is most likely to fail, so it comes first.
-# The steps for one core stand together, the longest first, so that neither core waits for long.
+# The steps for one core stand together. The searches with fresh inputs run beside the longest, so that they fail early.
+# The others follow with the longest first, so that neither core waits for long.
 STEPS = [
     # The collection also compiles the bytecode that every worker and node would otherwise compile at once.
     Step("probes", f"{BRANCHES} prepare && {BRANCHES} run {PYTHON} -m pytest --collect-only -qq", 2, cores=2),
     Step("fuzz-http", "make fuzz-http", 10, counts.of_pytest, cores=2),
     FAILPOINTS,
+    *SIMULATOR,
+    Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
+    Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step(
         "mutants",
         f"{PYTHON} -m tests.lab.sim.mutations --control 0",
@@ -65,9 +69,6 @@ STEPS = [
         lines("drills", r"^The drill passed\.", len(DISASTERS) + 2),
     ),
     Step("zones", f"{RAFTPAY} drill zones", 4, lines("drills", r"^The drill passed\.", 1)),
-    *SIMULATOR,
-    Step("judge", "make judge SOAK_SECONDS=30", 2, totals(stories=r"^(\d+) stories, all just")),
-    Step("fuzz", "make fuzz INPUTS=2000000", 4, totals(inputs=r"([\d,]+) inputs, [\d.]+ ms at most")),
     Step("deploy", "make check-deploy", 1),
     Step("upstream-bugs", "make upstream-bugs", 2, counts.of_pytest),
     Step("check", "make check", 2, totals(files=r"^Success: no issues found in (\d+) source files")),
