@@ -60,6 +60,7 @@ PEERS_WAIT_S: Final = 15.0
 _ASK_AGAIN_S: Final = 1.0
 _SNAPSHOT_BYTES_MAX: Final = 1 << 40
 _SNAPSHOT_PART: Final = part_name(b"")
+_REMOVED: Final = "removed at the start, to be sealed again once a majority runs"
 _INTERRUPTED: Final = "The repair was interrupted: start the peers that are down, and then this node again"
 _LAST_ADVICE: Final = (
     "If most nodes cannot start, move their data directories aside, and run `raftpay recover` on an intact one, or "
@@ -206,7 +207,8 @@ class _Damage:
                 later = [catalog for catalog in catalogs if number_in(catalog) >= number_in(name)]
                 for removed in filter(disk.exists, [*later, name]):
                     disk.remove(removed)
-                    self.note_repaired(removed)
+                    self.repaired.append(removed)
+                    log_line(logger, logging.WARNING, _REMOVED, file=removed)
 
 
 class _Fetcher:

@@ -130,7 +130,7 @@ def test_a_node_without_a_snapshot_names_the_file_that_those_of_its_peers_lack(r
 
 
 def test_history_after_the_snapshots_is_sealed_again_although_no_node_has_a_file_that_is_not_needed(
-    run_cluster: RunCluster,
+    run_cluster: RunCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
         async with filled(run_cluster, IDLE) as (cluster, client):
@@ -158,6 +158,9 @@ def test_history_after_the_snapshots_is_sealed_again_although_no_node_has_a_file
 
             started = cluster.nodes[follower.name].replica
             await until(lambda: (started.archive.segments, started.ledger.transfer_count) == (3, paid))
+            # Without a majority the file stays away, so the log must not call it repaired.
+            assert "removed at the start, to be sealed again once a majority runs" in caplog.messages
+            assert "repaired at the start" not in caplog.messages
 
     run_scenario(scenario)
 
