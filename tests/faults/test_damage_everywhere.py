@@ -9,9 +9,12 @@ import pytest
 
 from raftpay import Account, Client, Transfer
 from raftpay.admin.check import check_ledgers
+from raftpay.errors import StorageError
 from raftpay.ledger import CreateTransferResult
 from raftpay.local.cluster import LocalCluster
 from raftpay.storage.journal_format import RECORD_HEADER_BYTES, decode_superblock_slot, find_headers
+from raftpay.storage.overlay import OverlayDisk
+from raftpay.storage.snapshots import SnapshotStore, is_segment_file
 from raftpay_cli.root import run
 
 pytestmark = pytest.mark.usefixtures("processes")
@@ -21,6 +24,8 @@ DEADLINE_S = 120.0
 ACCOUNTS = 66_000
 OLD_PAYMENTS = 138_000
 BATCH = 6000
+# Batches that make the log grow, but do not fill a second segment.
+FILLERS_MIN, FILLERS_MAX = 12, 50
 # These have an entry each, which no snapshot covers.
 RECENT_PAYMENTS = 12
 SETTINGS = (
@@ -47,6 +52,16 @@ def wait_level(cluster: LocalCluster) -> None:
     assert all(cluster.wait_answer(name, timeout_s=DEADLINE_S).is_voter for name in cluster.names)
 
 
+def needs_history_to_start(cluster: LocalCluster, name: str) -> bool:
+    """Return whether both snapshots of a node name the sealed segment. Otherwise it can seal that again."""
+    try:
+        store = SnapshotStore.open(OverlayDisk(data_of(cluster, name)), cluster.config.cluster_id)
+    except StorageError:
+        return False  # The running node has just replaced a snapshot.
+    snapshots = (store.newest, store.previous)
+    return all(info and any(is_segment_file(file.name) for file in info.header.files) for info in snapshots)
+
+
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of a cluster that was killed, with its backup. The folder `saved` beside it is a copy."""
@@ -62,8 +77,10 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 assert client.create_transfers([*map(payment, range(first, first + BATCH))]).are_ok
             sealed = [data_of(cluster, name) for name in cluster.names]
             cluster.wait(lambda: all([*data.glob("index/*.lookup")] for data in sealed) or None, DEADLINE_S, "unsealed")
-            # The log grows by more than two snapshots, so that both of them need the sealed segment.
-            for number in range(12):
+            # A node takes its next snapshot later if its last one was large.
+            for number in range(FILLERS_MAX):
+                if number >= FILLERS_MIN and all(needs_history_to_start(cluster, name) for name in cluster.names):
+                    break
                 filler = [Transfer(f"f{number}-{n}", "c0", "c1", 1, reference="x" * 140) for n in range(2000)]
                 assert client.create_transfers(filler).are_ok
                 wait_level(cluster)
@@ -72,6 +89,7 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> Path:
         wait_level(cluster)
         assert run(["backup", "now", "--to", (folder / "backup").as_uri(), "--config", str(cluster.config_path)]) == 0
         cluster.kill_all()
+        assert all(needs_history_to_start(cluster, name) for name in cluster.names)
     shutil.copytree(folder, folder.with_name("saved"))
     return folder
 
