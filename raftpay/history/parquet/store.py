@@ -108,15 +108,15 @@ class ParquetStore:
         texts: dict[str, list[str]] = {text: new_texts() for text in table.texts}
         with self._reading(name, data) as (connection, path):
 
-            def fetched(names: Iterable[str], span: range) -> dict[str, Numbers]:
+            def fetched(names: Iterable[str], cell_type: type, span: range) -> dict[str, Numbers]:
                 where = f"row >= {span.start} AND row < {span.stop}"
                 query = f"SELECT {', '.join(('row', *names))} FROM read_parquet({quoted(path)}) WHERE {where}"
-                return _checked(name, connection.execute(query).fetchnumpy(), span)
+                return _checked(name, connection.execute(query).fetchnumpy(), dict.fromkeys(names, cell_type), span)
 
-            found = fetched(table.numbers, range(rows.first, end))
+            found = fetched(table.numbers, np.integer, range(rows.first, end))
             # Fetch the strings one row group at a time, because DuckDB holds the GIL while it creates them.
             for start in range(rows.first, end, ROW_GROUP_ROWS):
-                some = fetched(table.texts, range(start, min(start + ROW_GROUP_ROWS, end)))
+                some = fetched(table.texts, str, range(start, min(start + ROW_GROUP_ROWS, end)))
                 for text in table.texts:
                     texts[text].extend(some[text].tolist())
         numbers = {number: np.asarray(found[number], dtype) for number, dtype in table.numbers.items()}
@@ -172,12 +172,17 @@ def memory_file(data: bytes) -> Iterator[str]:
         os.close(descriptor)
 
 
-def _checked(name: str, found: dict[str, Numbers], span: range) -> dict[str, Numbers]:
+def _checked(name: str, found: dict[str, Numbers], cell_types: dict[str, type], span: range) -> dict[str, Numbers]:
+    # DuckDB ignores the case of a column's name, and returns the name as the file has it.
+    if list(found) != ["row", *cell_types]:
+        raise CorruptionError(f"{name}: has the columns {list(found)}, expected {['row', *cell_types]}")
     if not np.array_equal(found["row"], np.arange(span.start, span.stop)):
         raise CorruptionError(f"{name}: does not have the rows {span.start} to {span.stop - 1} in order")
     for column, cells in found.items():
         if isinstance(cells, np.ma.MaskedArray) and cells.mask.any():
             raise CorruptionError(f"{name}: column {column} has a row without a value")
+        if not isinstance(cells[0], cell_types.get(column, np.integer)):
+            raise CorruptionError(f"{name}: column {column} has values of the wrong type {type(cells[0]).__name__}")
     return found
 
 

@@ -88,6 +88,22 @@ def test_a_changed_byte_gives_rows_or_is_called_corrupt() -> None:
     assert refused
 
 
+@pytest.mark.parametrize(
+    ("written", "flipped"),
+    [(b"\x18\x02id%\x00", b"\x18\x02id$\x00"), (b"\x18\x02id%\x00", b"\x18\x02Id%\x00")],
+    ids=["type", "name"],
+)
+def test_duckdb_calls_a_column_of_another_type_or_name_corrupt(
+    monkeypatch: pytest.MonkeyPatch, written: bytes, flipped: bytes
+) -> None:
+    monkeypatch.setattr("raftpay.history.parquet.codec.own_footer", lambda _: None)
+    columns = segment_of(HistoryMaker(Random(1)).segment(10)).transfers
+    data = parquet_file(columns, {"said": "so"}).replace(written, flipped)
+
+    with pytest.raises(CorruptionError, match=r"^file: .*column"):
+        STORE.decode("file", data, ExpectedRows(columns.table, columns.first, len(columns)))
+
+
 def test_the_columns_have_the_types_of_the_table(tmp_path: Path, columns: TableColumns) -> None:
     types = {name: kind for name, kind, *_ in query(tmp_path, "DESCRIBE SELECT * FROM read_parquet(FILE)")}
 
