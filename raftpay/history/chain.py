@@ -19,6 +19,7 @@ from raftpay.storage.snapshots import LIST_SUFFIX, SUMMARY_SUFFIX
 FOLDER: Final = "archive"
 DERIVED_FOLDER: Final = "index"
 LOOKUP_SUFFIX: Final = ".lookup"
+VERSION_KEY: Final = "raftpay_format"
 _CATALOG_SUFFIX: Final = ".catalog"
 _NAMED_DIGEST_BYTES: Final = 16
 _TABLE_NAMES: Final = tuple(table.name for table in TABLES)
@@ -145,7 +146,7 @@ def segments_in(names: Iterable[str]) -> SegmentNames:
 def file_metadata(manifest: Manifest) -> dict[str, str]:
     """Return the manifest as the key-value metadata that is stored in each of the segment's Parquet files."""
     metadata = {
-        "raftpay_format": str(manifest.version),
+        VERSION_KEY: str(manifest.version),
         "segment": str(manifest.number),
         "time": str(manifest.time),
         "previous": manifest.previous.hex(),
@@ -158,7 +159,7 @@ def file_metadata(manifest: Manifest) -> dict[str, str]:
 
 def manifest_from_metadata(name: str, metadata: Mapping[str, str]) -> Manifest:
     """Parse the manifest from a Parquet file's key-value metadata. Raises CorruptionError or FormatVersionError."""
-    version = metadata.get("raftpay_format")
+    version = metadata.get(VERSION_KEY)
     if version is None:
         raise CorruptionError(f"{name}: is not a file of a raftpay segment, its metadata does not name one")
     if version not in map(str, VERSIONS):

@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, FormatVersionError, StorageError
 from raftpay.history.chain import (
     FOLDER,
+    VERSION_KEY,
     Manifest,
     SegmentNames,
     file_metadata,
@@ -25,6 +26,7 @@ from raftpay.history.columns import TRANSFERS, SegmentColumns, TableColumns, gen
 from raftpay.history.files import try_open_derived
 from raftpay.history.index.lookup_format import LookupHeader, read_header
 from raftpay.history.parquet.store import ExpectedRows, TableStore
+from raftpay.ledger.row import VERSIONS
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import read_whole
 from raftpay.storage.disk import Disk
@@ -88,7 +90,21 @@ class ChainReader:
         header = self.header(lookup_of(name))
         if header is not None:
             return header.manifest
-        return manifest_from_metadata(name, self._store.about(name, read_whole(self._disk, name)))
+        metadata = self._store.about(name, read_whole(self._disk, name))
+        try:
+            return manifest_from_metadata(name, metadata)
+        except FormatVersionError as error:
+            # The metadata has no checksum, but the segment's digest covers the version.
+            if any(self._has_version(name, metadata, version) for version in VERSIONS):
+                raise CorruptionError(f"{name}: the format version in its metadata is damaged") from error
+            raise
+
+    def _has_version(self, name: str, metadata: Mapping[str, str], version: int) -> bool:
+        try:
+            self.segment(manifest_from_metadata(name, {**metadata, VERSION_KEY: str(version)}))
+        except StorageError:
+            return False
+        return True
 
     def header(self, name: str) -> LookupHeader | None:
         return try_read_lookup_header(self._disk, name)

@@ -3,6 +3,7 @@
 from array import array
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from itertools import product
 from random import Random
 from typing import Any
@@ -387,18 +388,28 @@ sealed(*FLIPPED)
 
 def test_a_file_of_a_newer_release_is_named_as_such() -> None:
     disk = SimDisk()
-    archive = sealed(disk, segments(11, 10))
-    header = archive.sealed.headers[0]
-    name = chain.file_name(header.manifest, "accounts")
-    data = archive.store.encode(
-        segment_of(segments(11, 10)[0]).tables["accounts"],
-        chain.file_metadata(header.manifest) | {"raftpay_format": "9"},
-    )
-    for lost in (name, chain.lookup_name(header.manifest)):
-        disk.remove(lost)
-    disk.create(name).pwrite(data, 0)
+    disk.make_folder("archive")
+    newer = replace(segment_of(segments(11, 10)[0]), version=9)
+    manifest = chain.manifest_of(newer, genesis(CLUSTER))
+    for table in manifest.tables:
+        data = STORE.encode(newer.tables[table], chain.file_metadata(manifest))
+        disk.create(chain.file_name(manifest, table)).pwrite(data, 0)
 
     with pytest.raises(
         StorageError, match=r"format version 9 found, 1 or 4 or 5 expected\. Run the release that wrote it"
     ):
-        opened(disk)
+        opened(disk, STORE)
+
+
+@pytest.mark.parametrize("bit", range(8))
+def test_a_flipped_format_version_is_damage_and_no_newer_release(bit: int) -> None:
+    disk, (rows,) = SimDisk(), segments(11, 10)
+    archive = opened(disk, STORE)
+    run(archive.seal(rows))
+    manifest = archive.sealed.manifest(0)
+    name, key = manifest.file_names[0], b"raftpay_format\x18\x01"
+    disk.flip_bit(name, read_whole(disk, name).rindex(key) + len(key), bit)
+    disk.remove(chain.lookup_name(manifest))
+
+    with pytest.raises(CorruptionError, match=r"^archive/00000000-"):
+        opened(disk, STORE)

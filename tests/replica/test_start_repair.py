@@ -198,6 +198,33 @@ def test_history_after_the_snapshots_is_sealed_again_although_a_catalog_lists_it
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize("is_named", [True, False], ids=["from a peer", "from the log"])
+def test_a_segment_whose_format_version_is_flipped_is_repaired(run_cluster: RunCluster, is_named: bool) -> None:
+    async def scenario() -> None:
+        async with filled(run_cluster, IDLE) as (cluster, client):
+            follower, _ = await cluster.followers()
+            replica, data = follower.replica, follower.node_config.data
+            await compact(follower)
+            await pay(client, 0, 75)
+            await until(lambda: all(node.replica.archive.segments == 1 for node in cluster.nodes.values()))
+            await until(lambda: replica.ledger.transfer_count == 75 and not replica.ledger.segments())
+            if is_named:
+                await compact(follower)
+            sealed, key = min(replica.archive.files, key=lambda file: file.name), b"raftpay_format\x18\x01"
+            assert (sealed in replica.snapshots.newest.header.files) == is_named
+            await cluster.close_node(follower)
+            flip(follower, sealed.name, (data / sealed.name).read_bytes().rindex(key) + len(key))
+            (data / lookup_of(sealed.name)).unlink()
+
+            await cluster.start(follower.name, sizes=TABLE_SIZES)
+
+            started = cluster.nodes[follower.name].replica
+            await until(lambda: (started.archive.segments, started.ledger.transfer_count) == (1, 75))
+            assert is_intact(started.disk, sealed)
+
+    run_scenario(scenario)
+
+
 def test_a_node_whose_intact_snapshot_does_not_load_says_what_to_do(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(STEADY) as cluster:
