@@ -60,7 +60,7 @@ PEERS_WAIT_S: Final = 15.0
 _ASK_AGAIN_S: Final = 1.0
 _SNAPSHOT_BYTES_MAX: Final = 1 << 40
 _SNAPSHOT_PART: Final = part_name(b"")
-_REMOVED: Final = "removed at the start, to be sealed again once a majority runs"
+_REMOVED: Final = "removed at the start, to be written again once a majority runs"
 _INTERRUPTED: Final = "The repair was interrupted: start the peers that are down, and then this node again"
 _LAST_ADVICE: Final = (
     "If most nodes cannot start, move their data directories aside, and run `raftpay recover` on an intact one, or "

@@ -159,7 +159,7 @@ def test_history_after_the_snapshots_is_sealed_again_although_no_node_has_a_file
             started = cluster.nodes[follower.name].replica
             await until(lambda: (started.archive.segments, started.ledger.transfer_count) == (3, paid))
             # Without a majority the file stays away, so the log must not call it repaired.
-            assert "removed at the start, to be sealed again once a majority runs" in caplog.messages
+            assert "removed at the start, to be written again once a majority runs" in caplog.messages
             assert "repaired at the start" not in caplog.messages
 
     run_scenario(scenario)
