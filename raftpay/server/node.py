@@ -273,17 +273,18 @@ class Node:
         }
         log_line(logger, logging.INFO, "started", **fields)
 
-    def renew_certificates(self) -> None:
-        """Reload the TLS certificates from disk. If the new ones are invalid, keep using the old ones."""
+    def renew_certificates(self) -> bool:
+        """Reload the TLS certificates from disk, and return whether they are used. If not, the old ones stay."""
         if self.tls is None:
-            return
+            return False
         try:
             closed = self.tls.reload()
         except ConfigError as error:
             log_line(logger, logging.ERROR, "the new certificates are not used", error=str(error))
-        else:
-            days_left = int((self.tls.expires_s - time.time()) / DAY_S)
-            log_line(logger, logging.INFO, "certificates read", days_left=days_left, connections_closed=closed)
+            return False
+        days_left = int((self.tls.expires_s - time.time()) / DAY_S)
+        log_line(logger, logging.INFO, "certificates read", days_left=days_left, connections_closed=closed)
+        return True
 
     async def stop(self) -> None:
         """Stop gracefully: refuse new writes, finish accepted ones, hand over leadership, take a snapshot and close."""
