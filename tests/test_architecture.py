@@ -62,7 +62,7 @@ LIBRARY_USERS = {
     "click": {"raftpay_cli"},
     "pytest": {"pytest_plugin"},
     "rich": {"raftpay_cli"},
-    "cryptography": {"admin", "backup", "relay"},
+    "cryptography": {"admin", "backup", "gateway", "relay"},
     "pyrage": {"backup"},
     "backports": {"zstd"},
     "obstore": {"backup"},

@@ -18,13 +18,14 @@ from raftpay.gateway import authentication, request_parser
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.api.changes import try_outage_event
 from raftpay.gateway.authentication import LocalGuard, Network, source_of
+from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
 from raftpay.gateway.connection import HttpRequest, ReplyStream
 from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import UNSCHEDULED_MAX, ConnectionsByToken, Limits, TokenScheduler
 from raftpay.gateway.losses import add_loss_time
-from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
+from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts, certificate_lines
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.replies import SERVER, HttpReply, reply_of, reply_to_other
 from raftpay.gateway.request_log import REQUEST_ID, RequestLog
@@ -72,8 +73,13 @@ class Gateway:
     """Handles the HTTP requests of one worker. `raftpay up` passes `more_routes` for the dashboard's test buttons."""
 
     def __init__(
-        self, options: GatewayOptions, more_routes: Sequence[Route] = (), counts: RequestCounts | None = None
+        self,
+        options: GatewayOptions,
+        more_routes: Sequence[Route] = (),
+        counts: RequestCounts | None = None,
+        certificate: HttpsCertificate | None = None,
     ) -> None:
+        self.certificate: Final = certificate
         self._counts = counts or RequestCounts()
         self.options: Final = options
         self._clients = ClientPool(options.addresses, options.nodes_ca, options.limits)
@@ -284,6 +290,8 @@ class Gateway:
         except ClientError as error:
             raise self._problem_of(error, token, None) from error
         text = "".join(self._counts.lines(reaches_ledger=is_live))
+        if self.certificate is not None and self.certificate.validity is not None:
+            text += "".join(certificate_lines(self.certificate.validity))
         return HttpReply(200, {"Content-Type": CONTENT_TYPE, **SERVER}, text.encode())
 
     async def _write(

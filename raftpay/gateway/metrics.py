@@ -5,17 +5,21 @@ no lock. A worker that replaces a dead one continues its counters.
 """
 
 import mmap
+import time
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import accumulate, product
 from typing import Final
 
+from raftpay.gateway.certificate import Validity
 from raftpay.gateway.problems import KINDS
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _REQUESTS: Final = "raftpay_gateway_requests_total"
 _DURATION: Final = "raftpay_gateway_request_duration_seconds"
 _REACHES: Final = "raftpay_gateway_reaches_ledger"
+_LEFT: Final = "raftpay_gateway_certificate_left_seconds"
+_LIFETIME: Final = "raftpay_gateway_certificate_lifetime_seconds"
 # Metrics are labelled with these kinds of request. "changes" is separate, because long polls would distort latencies.
 _GROUPS: Final = ("read", "write", "changes")
 # Metrics count requests by these outcomes. "declined" is any refusal by the ledger; the nodes' metrics have details.
@@ -61,3 +65,10 @@ class RequestCounts:
                 yield f'{_DURATION}_bucket{{kind="{group}",le="{bucket}"}} {count:.0f}\n'
             yield f'{_DURATION}_count{{kind="{group}"}} {counts[-1]:.0f}\n'
             yield f'{_DURATION}_sum{{kind="{group}"}} {total[group, "sum"]}\n'
+
+
+def certificate_lines(validity: Validity) -> Iterator[str]:
+    yield f"# HELP {_LEFT} Until the HTTPS certificate in use expires\n# TYPE {_LEFT} gauge\n"
+    yield f"{_LEFT} {validity.expires_s - time.time():.0f}\n"
+    yield f"# HELP {_LIFETIME} For how long that certificate was issued\n# TYPE {_LIFETIME} gauge\n"
+    yield f"{_LIFETIME} {validity.expires_s - validity.begins_s}\n"

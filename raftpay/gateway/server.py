@@ -8,7 +8,6 @@ import multiprocessing
 import os
 import signal
 import socket
-import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
@@ -20,6 +19,7 @@ from typing import Final
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
+from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.connection import HttpConnection
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.metrics import RequestCounts
@@ -28,6 +28,7 @@ from raftpay.wire.limits import raise_file_limit
 from raftpay.wire.loop_thread import new_loop
 from raftpay.wire.tls import NODES_CA, TlsContext, client_tls
 from raftpay.wire.tls_transport import TlsTransport
+from raftpay.wire.tls_watch import POLL_S
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _HANDSHAKE_S_MAX: Final = 5.0
@@ -45,26 +46,6 @@ def nodes_ca_of(certificate: Path | None) -> Path | None:
     nodes_ca = certificate.with_name(NODES_CA)
     client_tls(nodes_ca, token="any")  # noqa: S106 - with a token it loads no key
     return nodes_ca
-
-
-def tls_context(certificate: Path, key: Path) -> TlsContext:
-    """Return a TLS context for serving HTTPS with this certificate and key. Raises ConfigError."""
-    context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
-    try:
-        context.load_cert_chain(certificate, key, password="")
-    except OSError as error:
-        raise ConfigError(
-            f"{certificate} and {key} cannot be used for HTTPS: {error}. Expected a certificate chain and its "
-            "unencrypted key, in PEM"
-        ) from error
-    return context
-
-
-def reload_tls(context: TlsContext, certificate: Path, key: Path) -> None:
-    """Use a new certificate and key for new connections. If they are invalid, raise ConfigError and keep the old."""
-    renewed = tls_context(certificate, key)
-    # Switch contexts in the SNI callback, which OpenSSL calls in every handshake, even without a server name.
-    context.sni_callback = lambda connection, _name, _context: setattr(connection, "context", renewed)
 
 
 def listen(host: str, port: int, options: GatewayOptions, *, has_https: bool) -> socket.socket:
@@ -101,9 +82,7 @@ def _secured(connect: Callable[[], asyncio.Protocol], context: TlsContext) -> Tl
 
 
 @contextlib.asynccontextmanager
-async def serving(
-    gateway: Gateway, listener: socket.socket, tls: TlsContext | None = None, *, grace_s: float
-) -> AsyncIterator[None]:
+async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) -> AsyncIterator[None]:
     """Serve requests within the block. On exit, close the listener, and give requests in progress `grace_s` to end."""
     limits = gateway.options.limits
     # Use at most half of the file descriptors. The rest are for the connections to the nodes.
@@ -119,11 +98,15 @@ async def serving(
             gateway.answer, gateway.connections, tasks, connections_max=connections_max, idle_s_max=limits.idle_s_max
         )
 
-    accept = connect if tls is None else partial(_secured, connect, tls)
+    certificate = gateway.certificate
+    accept = connect if certificate is None else partial(_secured, connect, certificate.context)
     server = await loop.create_server(accept, sock=listener, backlog=_BACKLOG)
+    watching = None if certificate is None else loop.create_task(certificate.watch.run(certificate.try_reload))
     try:
         yield
     finally:
+        if watching is not None:
+            watching.cancel()
         server.close()
         gateway.end_streams()
         began_s = loop.time()
@@ -140,21 +123,21 @@ async def serving(
 def serve(
     options: GatewayOptions,
     listener: socket.socket,
-    tls: TlsContext | None,
+    certificate: HttpsCertificate | None,
     *,
     workers: int,
-    reload: Callable[[], None] | None = None,
     logs_json: bool = False,
 ) -> None:
     """Run the workers until SIGINT or SIGTERM. A worker that dies is replaced, and none outlives this process.
 
-    On SIGHUP, every process calls `reload`. If that raises ConfigError, the process keeps running.
+    Every process reloads the certificate when its files change, and on SIGHUP. This one does too, because replacement
+    workers are forked from it.
     """
     counts, limits = RequestCounts(workers), options.limits
     # Each worker throttles failed logins on its own. Lengthen the pause, so that their total rate stays the same.
     options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
-        _work(Gateway(options, counts=counts), listener, tls, None, reload, logs_json=logs_json)
+        _work(Gateway(options, counts=counts, certificate=certificate), listener, None, logs_json=logs_json)
         return
     # The workers stop when this pipe is closed, which also happens if this process is killed.
     lifeline, held = os.pipe()
@@ -166,13 +149,11 @@ def serve(
         logging.getLogger("raftpay").removeHandler(own_handler)
         os.close(held)
         counts.worker = number
-        _work(Gateway(options, counts=counts), listener, tls, lifeline, reload, logs_json=logs_json)
+        _work(Gateway(options, counts=counts, certificate=certificate), listener, lifeline, logs_json=logs_json)
 
     def hang_up(*_: object) -> None:
-        # Reload in this process too, because replacement workers are forked from it. The workers log any error.
-        with contextlib.suppress(ConfigError):
-            if reload is not None:
-                reload()
+        if certificate is not None:
+            certificate.try_reload()
         for pid in [worker.pid for worker in running if worker.pid]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGHUP)
@@ -181,7 +162,7 @@ def serve(
     signal.signal(signal.SIGHUP, hang_up)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        _keep_running(running, work, workers)
+        _keep_running(running, work, workers, certificate)
     except KeyboardInterrupt:
         listener.close()
     finally:
@@ -191,48 +172,39 @@ def serve(
             worker.join()
 
 
-def _keep_running(running: dict[BaseProcess, int], work: Callable[[int], None], count: int) -> None:
+def _keep_running(
+    running: dict[BaseProcess, int], work: Callable[[int], None], count: int, certificate: HttpsCertificate | None
+) -> None:
     while True:
         for number in set(range(count)) - set(running.values()):
             worker = multiprocessing.get_context("fork").Process(target=work, args=(number,))
             worker.start()
             running[worker] = number
-        wait([worker.sentinel for worker in running])
+        while not wait([worker.sentinel for worker in running], POLL_S):
+            if certificate is not None:
+                certificate.watch.poll(certificate.try_reload)
         time.sleep(_RESTART_PAUSE_S)
         for dead in [worker for worker in running if not worker.is_alive()]:
             _log.warning("worker %s ended with %s, and is replaced", dead.pid, dead.exitcode)
             del running[dead]
 
 
-def _reload(reload: Callable[[], None] | None) -> None:
-    if reload is None:
+def _reload(certificate: HttpsCertificate | None) -> None:
+    if certificate is None:
         _log.info("SIGHUP ignored: it reloads --tls-cert and --tls-key, and there are none")
-        return
-    try:
-        reload()
-    except ConfigError as error:
-        _log.error("the old certificate stays in use: %s", error)
     else:
-        _log.info("certificate reloaded")
+        certificate.try_reload()
 
 
-def _work(
-    gateway: Gateway,
-    listener: socket.socket,
-    tls: TlsContext | None,
-    lifeline: int | None,
-    reload: Callable[[], None] | None,
-    *,
-    logs_json: bool,
-) -> None:
+def _work(gateway: Gateway, listener: socket.socket, lifeline: int | None, *, logs_json: bool) -> None:
     async def work() -> None:
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for number in _STOPS:
             loop.add_signal_handler(number, stop.set)
-        loop.add_signal_handler(signal.SIGHUP, _reload, reload)
+        loop.add_signal_handler(signal.SIGHUP, _reload, gateway.certificate)
         if lifeline is not None:
             loop.add_reader(lifeline, stop.set)
-        async with serving(gateway, listener, tls, grace_s=2 * gateway.options.limits.deadline_s + 2):
+        async with serving(gateway, listener, grace_s=2 * gateway.options.limits.deadline_s + 2):
             await stop.wait()
             if lifeline is not None:
                 loop.remove_reader(lifeline)

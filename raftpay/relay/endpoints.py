@@ -55,6 +55,9 @@ class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         said = re.sub(r"//[^, ]*@", "//", self.url), sorted(self.kinds), self.subject if isinstance(self, Nats) else ""
         return blake2b(msgspec.json.encode(said), digest_size=6).hexdigest()
 
+    def tls_files(self, folder: Path) -> list[Path]:
+        return [folder / name for name in (self.ca_file, self.certificate_file, self.key_file) if name]
+
     def tls(self, folder: Path) -> ssl.SSLContext:
         """Build the TLS context for this endpoint, from files relative to `folder`. Raises ConfigError."""
         named = f"ca_file: {self.ca_file}"

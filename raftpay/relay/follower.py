@@ -80,6 +80,8 @@ class EndpointFollower:
         self.lost: Rejected | None = None
         # `Relay.reload` puts a sender with new secrets here, and `_step` then replaces the current sender with it.
         self.next_sender: Sender | None = None
+        # An operator's reload resumes an endpoint that an HTTP 410 has stopped. A renewed certificate does not.
+        self.resumes_with_next_sender = False
         self._orders = RelayOrders()
         self._sending: asyncio.Task[None] | None = None
         self._role = ""
@@ -114,7 +116,9 @@ class EndpointFollower:
             await self._halt()
             await self.delivery.sender.aclose()
             self.delivery.sender, self.next_sender = self.next_sender, None
-            self._end_stop()
+            if self.resumes_with_next_sender:
+                self.resumes_with_next_sender = False
+                self._end_stop()
         if self.position.is_due:
             await self._report()
         if self._sending is None and self.position.is_held:

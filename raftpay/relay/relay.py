@@ -12,6 +12,7 @@ import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
@@ -30,6 +31,7 @@ from raftpay.relay.follower import SAVE_S, EndpointFollower, EventSource, retry_
 from raftpay.relay.jetstream import JetStreamSender
 from raftpay.relay.position import EndpointPosition
 from raftpay.relay.webhook import WebhookSender
+from raftpay.wire.tls_watch import CertificateWatch
 
 
 def _lag_s(follower: EndpointFollower) -> float:
@@ -138,6 +140,7 @@ class Relay:
         Raises ConfigError for bad settings, and Rejected if the token is refused or no endpoint has a usable cursor.
         """
         positions = self._folder / self._endpoints.positions
+        watches = {name: CertificateWatch(one.tls_files(self._folder)) for name, one in self._endpoints.by_name.items()}
         with _holding(positions) as holder:
             for name, endpoint in self._endpoints.by_name.items():
                 sender = sender_of(self._endpoints, name, self._folder)
@@ -148,6 +151,7 @@ class Relay:
                 async with asyncio.TaskGroup() as tasks:
                     for follower in self.followers:
                         tasks.create_task(follower.run())
+                        tasks.create_task(watches[follower.name].run(partial(self._try_reload, follower)))
                     await self._wait_all_lost()
             except ExceptionGroup as errors:
                 first: Exception = errors
@@ -165,8 +169,14 @@ class Relay:
     def reload(self) -> None:
         """Reload every endpoint's secrets and certificates. The credentials for the cluster need no reload."""
         for follower in self.followers:
-            try:
-                follower.next_sender = sender_of(self._endpoints, follower.name, self._folder)
-                log_line(_log, logging.INFO, "secrets and certificates reloaded", endpoint=follower.name)
-            except ConfigError as error:
-                log_line(_log, logging.ERROR, "not reloaded; the old secrets and certificates stay", why=error)
+            if self._try_reload(follower):
+                follower.resumes_with_next_sender = True
+
+    def _try_reload(self, follower: EndpointFollower) -> bool:
+        try:
+            follower.next_sender = sender_of(self._endpoints, follower.name, self._folder)
+        except ConfigError as error:
+            log_line(_log, logging.ERROR, "not reloaded; the old secrets and certificates stay", why=error)
+            return False
+        log_line(_log, logging.INFO, "secrets and certificates reloaded", endpoint=follower.name)
+        return True

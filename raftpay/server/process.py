@@ -1,8 +1,8 @@
 """Runs a node as a process for `raftpay node run`: sets up logging, signals, the event loop and systemd notifications.
 
-The first SIGTERM or SIGINT stops the node gracefully, and the second stops it at once. SIGHUP reloads the certificates.
-SIGUSR1, SIGUSR2 and SIGPIPE do nothing. Fatal errors are raised to the caller, which prints the message and chooses the
-exit code.
+The first SIGTERM or SIGINT stops the node gracefully, and the second stops it at once. Certificates are reloaded when
+their files change, and on SIGHUP. SIGUSR1, SIGUSR2 and SIGPIPE do nothing. Fatal errors are raised to the caller, which
+prints the message and chooses the exit code.
 """
 
 import asyncio
@@ -211,6 +211,9 @@ async def _run_once(
     with contextlib.ExitStack() as opened:
         if metrics:
             port = opened.enter_context(contextlib.closing(HealthPort(node, metrics)))
+        if node.tls is not None:
+            watching = asyncio.create_task(node.tls.watch.run(node.renew_certificates), name="watch certificates")
+            opened.callback(watching.cancel)
         error = await _serve(node, stops, broken)
     loop.add_signal_handler(signal.SIGHUP, hung_up.set)
     if error is None:

@@ -9,6 +9,7 @@ The folder of a certificate such as `node-n1.crt` or `client-alice.crt` also con
 
 import _ssl
 import asyncio
+import contextlib
 import hashlib
 import ssl
 import time
@@ -19,6 +20,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from raftpay.errors import ConfigError, TlsError
+from raftpay.wire.tls_watch import CertificateWatch
 
 NODES_CA: Final = "nodes-ca"
 CLIENTS_CA: Final = "clients-ca"
@@ -125,6 +127,19 @@ def names_in(certificate: dict[str, Any] | None) -> list[str]:
     return [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"]
 
 
+def handshake_in_memory(accepting: ssl.SSLContext, dialling: ssl.SSLContext, name: str | None = None) -> ssl.SSLObject:
+    """Run a handshake between two contexts, and return the dialling side. Raises ssl.SSLError."""
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client = dialling.wrap_bio(to_client, to_server, server_hostname=name)
+    server = accepting.wrap_bio(to_server, to_client, server_side=True)
+    # TLS 1.2 needs the third round.
+    for side in (client, server) * 3:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return client
+
+
 class NodeTls:
     """A running node's TLS contexts. `reload` tests the new certificate, and then replaces all contexts together.
 
@@ -138,6 +153,8 @@ class NodeTls:
         self._contexts: WeakSet[TlsContext] = WeakSet()
         # The expiry time of each client's latest certificate. Only CA-signed names get in, so the size is bounded.
         self._clients: dict[str, float] = {}
+        authorities = [certificate.with_name(f"{name}.crt") for name in (NODES_CA, CLIENTS_CA)]
+        self.watch: Final = CertificateWatch([certificate, certificate.with_suffix(".key"), *authorities])
         self.reload()
 
     def reload(self) -> int:
@@ -194,16 +211,8 @@ class NodeTls:
 
     def _test_handshake(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
         """Test the node's certificate by an in-memory handshake with itself, and return the certificate."""
-        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-        name = node_name(self._cluster_id, self._node)
-        client = dialling.wrap_bio(to_client, to_server, server_hostname=name)
-        server = accepting.wrap_bio(to_server, to_client, server_side=True)
         try:
-            for side in (client, server, client, server):
-                try:
-                    side.do_handshake()
-                except ssl.SSLWantReadError:
-                    continue
+            client = handshake_in_memory(accepting, dialling, node_name(self._cluster_id, self._node))
         except ssl.SSLError as error:
             reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else explain(error)
             raise ConfigError(

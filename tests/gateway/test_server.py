@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftpay.gateway import server
+from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.ports import free_ports
+from raftpay.wire import tls_watch
 from tests.conftest import own_cluster
 from tests.gateway import kills
 from tests.gateway.web import Http, certify, in_process, in_thread
@@ -92,9 +94,49 @@ def test_sighup_loads_a_new_certificate_and_keeps_the_old_one_if_it_is_unusable(
         assert "is replaced" not in log.read_text()
 
 
+@pytest.mark.long
+def test_all_workers_and_their_replacements_use_a_renewed_certificate_without_a_signal(processes, tmp_path):
+    port, no_node = free_ports(2)
+    log = tmp_path / "log"
+    options = ["--address", f"127.0.0.1:{no_node}", "--tls-cert", tmp_path / "crt", "--tls-key", tmp_path / "key"]
+    certify(tmp_path)
+    with log.open("w") as stderr, in_process(port, "--workers", 2, *options, stderr=stderr) as process:
+        web = Http(f"https://127.0.0.1:{port}", context=certify(tmp_path))
+        wait_for(lambda: log.read_text().count("certificate reloaded") == 3)
+        assert {web("GET", "/healthz").status for _ in range(5)} == {200}
+
+        (tmp_path / "key").unlink()
+        first = workers_of(process)
+        for worker in first:
+            os.kill(worker, signal.SIGKILL)
+        wait_for(lambda: len(workers_of(process) - first) == 2)
+
+        assert web("GET", "/healthz").status == 200
+
+
+@pytest.mark.parametrize("shift_s", [-7200, 7200])
+def test_only_a_certificate_that_is_valid_now_replaces_the_old_one(cluster, tmp_path, monkeypatch, caplog, shift_s):
+    def metric(name):
+        return int(web("GET", "/metrics").data.split(b"\nraftpay_gateway_certificate_%b_seconds " % name)[1].split()[0])
+
+    monkeypatch.setattr(tls_watch, "POLL_S", 0.01)
+    caplog.set_level("INFO", "raftpay.gateway")
+    context = certify(tmp_path)
+    with in_thread(GatewayOptions(cluster.addresses), HttpsCertificate(tmp_path / "crt", tmp_path / "key")) as web:
+        web.context = context
+        certify(tmp_path, shift_s=shift_s)
+        wait_for(lambda: "expected one that is valid now" in caplog.text)
+        assert 3400 < metric(b"left") <= 3600
+
+        web.context = certify(tmp_path, shift_s=1000)
+        wait_for(lambda: "certificate reloaded" in caplog.text)
+        assert 4400 < metric(b"left") <= 4600
+        assert metric(b"lifetime") == 7200
+
+
 def test_https_serves_its_own_origin_and_closes_a_connection_whose_handshake_is_late(tmp_path, monkeypatch):
     context, options = certify(tmp_path), GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"])
-    with in_thread(options, server.tls_context(tmp_path / "crt", tmp_path / "key")) as web:
+    with in_thread(options, HttpsCertificate(tmp_path / "crt", tmp_path / "key")) as web:
         web.context = context
         with contextlib.closing(web.connect()) as finished:
             finished.connect()

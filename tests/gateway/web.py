@@ -141,7 +141,7 @@ def in_thread(options: GatewayOptions, tls=None) -> Iterator[Http]:
     listener, stop = server.listen("127.0.0.1", 0, options, has_https=False), threading.Event()
 
     async def serve():
-        async with server.serving(Gateway(options), listener, tls, grace_s=5):
+        async with server.serving(Gateway(options, certificate=tls), listener, grace_s=5):
             await asyncio.to_thread(stop.wait)
 
     url = server.url_of(listener, has_https=tls is not None)
@@ -154,10 +154,14 @@ def in_thread(options: GatewayOptions, tls=None) -> Iterator[Http]:
         thread.join()
 
 
-def certify(folder) -> ssl.SSLContext:
-    """Writes a new `crt` and `key` for HTTPS, and returns a context that trusts only them."""
+def certify(folder, *, shift_s=0) -> ssl.SSLContext:
+    """Writes a new `crt` and `key` for HTTPS, and returns a context that trusts only them.
+
+    They are valid for an hour on either side of `shift_s` from now.
+    """
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=gateway.example.org")
     now, hour = datetime.datetime.now(datetime.UTC), datetime.timedelta(hours=1)
+    now += datetime.timedelta(seconds=shift_s)
     hosts = [x509.IPAddress(ipaddress.ip_address("127.0.0.1")), x509.DNSName("gateway.example.org")]
     unsigned = x509.CertificateBuilder(name, name, key.public_key(), 1, now - hour, now + hour)
     signed = unsigned.add_extension(x509.SubjectAlternativeName(hosts), False).sign(key, hashes.SHA256())

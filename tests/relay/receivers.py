@@ -38,14 +38,15 @@ class Receiver:
     answer: given the events and the body, a status, a reply or None to hang up; may be async.
     """
 
-    def __init__(self, answer=lambda events, body: 204):
+    def __init__(self, answer=lambda events, body: 204, tls=None):
+        self._tls = tls
         self.answer, self.secrets, self.taken, self.requests = answer, SECRETS, [], []
 
     async def __aenter__(self):
         self._runner = web.ServerRunner(web.Server(self._take), shutdown_timeout=0.1)
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
-        self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}/"
+        await web.TCPSite(self._runner, "127.0.0.1", 0, ssl_context=self._tls).start()
+        self.url = f"{'https' if self._tls else 'http'}://127.0.0.1:{self._runner.addresses[0][1]}/"
         return self
 
     async def __aexit__(self, *_):

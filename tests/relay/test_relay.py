@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import math
+import ssl
 import subprocess
 import sys
 
@@ -14,8 +16,10 @@ from raftpay.errors import ConfigError, Rejected
 from raftpay.relay import endpoints
 from raftpay.relay.relay import Relay
 from raftpay.times import timestamp_of
+from raftpay.wire import tls_watch
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
+from tests.gateway.web import certify
 from tests.relay.receivers import SECRETS, Brokers, Receiver, pay, relaying, until
 from tests.server.cluster import run_scenario
 
@@ -124,6 +128,39 @@ def test_a_short_form_leads_to_its_event_and_retry_after_delays_one_endpoint(clu
             assert ([one["kind"] for one in short], len(busy.requests)) == (["account.opened", "transaction.made"], 1)
             for one in short:
                 assert (await client.changes_page(one["after"], limit=1)).items[0].cursor == one["cursor"]
+
+    run_scenario(scenario)
+
+
+def test_a_changed_ca_is_loaded_without_a_signal_but_resumes_no_stopped_endpoint(cluster, tmp_path, end, monkeypatch):
+    monkeypatch.setattr(tls_watch, "POLL_S", 0.01)
+    certify(tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+    right_ca = (tmp_path / "crt").read_text()
+    certify(tmp_path)
+
+    async def scenario():
+        async with (
+            AsyncClient(cluster.addresses) as client,
+            Receiver(lambda *_: 410, tls) as shop,
+            relaying(client, tmp_path, shop.table('ca_file = "crt"', name="renewed", after=end)) as running,
+        ):
+            delivery = running.followers[0].delivery
+            await pay(client, "renewed")
+            await until(lambda: delivery.failures)
+            assert not shop.requests
+            (tmp_path / "crt").write_text(right_ca)
+            await until(lambda: delivery.not_before == math.inf)
+
+            sender = delivery.sender
+            shop.answer = lambda *_: 204
+            (tmp_path / "crt").write_text(right_ca + "\n")
+            await until(lambda: delivery.sender is not sender)
+            assert delivery.not_before == math.inf
+
+            running.reload()
+            await shop.wait("renewed")
 
     run_scenario(scenario)
 

@@ -38,7 +38,8 @@ limits = Limits(body_s_max=2, idle_s_max=4, bulk_bytes_max=1_000_000, failed_log
 options = GatewayOptions(addresses, nodes_ca and Path(nodes_ca), 0, limits, "/ledger", has_access_log=bool(nodes_ca))
 listener = server.listen("127.0.0.1", 0, options, has_https=False)
 print(listener.getsockname()[1], flush=True)
-server.serve(options, listener, nodes_ca and server.tls_context(Path("crt"), Path("key")), workers=1, logs_json=True)
+load = getattr(server, "tls_context", None) or server.HttpsCertificate
+server.serve(options, listener, nodes_ca and load(Path("crt"), Path("key")), workers=1, logs_json=True)
 """
 # Times, and the ids that a gateway gives to requests.
 VARYING = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z|\w{3}, \d\d \w{3} \d{4} [\d:]+ GMT|\b[0-9a-f]{32}\b")
@@ -217,6 +218,7 @@ class Served:
 
     def counts(self, token):
         text = self.exchange([head("GET /metrics")], token)[0][2]
+        text = re.sub(r".*raftpay_gateway_certificate_.*\n", "", text)
         return re.sub(r'(le="[\d.]+"}|_sum\S+) \S+', r"\1", text).splitlines()
 
     def stop(self):

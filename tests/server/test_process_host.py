@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.addresses import split_address
+from raftpay.admin.certificates import make_node_certificate
 from raftpay.admin.cluster_files import make_cluster
 from raftpay.admin.probe import liveness_problem, wait_for
 from raftpay.config import ClusterConfig, load
@@ -145,3 +146,20 @@ def test_probes_of_a_running_node_outlast_a_bad_secret(tmp_path: Path) -> None:
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
         assert ask("live", 1)[0] == 3
+
+
+@pytest.mark.long
+def test_a_node_loads_a_renewed_certificate_without_a_signal(tmp_path: Path) -> None:
+    peer, client = free_ports(2)
+    hosts = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
+    make_cluster(tmp_path / "pay", "pay", hosts, peer_port=peer, client_port=client)
+    config = load(tmp_path / "pay/cluster.toml")
+    with started(config, "n1", log=subprocess.PIPE) as process:
+        wait_alive(config)
+
+        (config.tls.folder / "node-n1.key").write_text("")
+        read_until(process, "certificates are not used")
+        wait_alive(config)
+        make_node_certificate("pay", config.tls.folder, "n1", days=100)
+
+        assert "days_left=99 " in read_until(process, "certificates read")

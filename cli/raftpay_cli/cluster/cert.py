@@ -43,10 +43,10 @@ def ca(settings: CliSettings, replace: bool, drop_old: bool) -> int:
     """Create the two CAs of the cluster: one signs for nodes, one for clients.
 
     \b
-    To replace them without downtime, finish each step everywhere before the next:
-      1. raftpay cert ca --replace     copy the two *-ca.crt to every host and client; SIGHUP to the nodes
-      2. raftpay cert node / client    for all; copy each to its host or client; SIGHUP
-      3. raftpay cert ca --drop-old    copy the two *-ca.crt again; SIGHUP
+    To replace them without downtime, finish each step everywhere before the next (nodes log "certificates read"):
+      1. raftpay cert ca --replace     copy the two *-ca.crt to every host and client
+      2. raftpay cert node / client    for all; copy each to its host or client
+      3. raftpay cert ca --drop-old    copy the two *-ca.crt again
     """
     if replace and drop_old:
         raise click.UsageError("--replace starts the change of a CA, --drop-old ends it: give one of them")
@@ -78,7 +78,7 @@ def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
     _refresh_hosts(settings)
     _warn_if_cut_short(folder, NODES_CA, days)
     return _report_written(
-        settings, written, "Copy each to its node, into the same folder. A running node reads it on SIGHUP."
+        settings, written, "Copy each to its node, into the same folder. A running node loads it by itself."
     )
 
 

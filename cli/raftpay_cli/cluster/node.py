@@ -36,8 +36,8 @@ def run(
     """Run a node until SIGTERM or Ctrl-C, logging to stderr.
 
     On that signal the node hands over leadership and stops cleanly; a second signal ends it at once, which loses
-    nothing. SIGHUP reloads the certificates. A node whose data directory is deleted, replaced or unmounted stops with
-    exit code 3.
+    nothing. It reloads its certificates when they change, and on SIGHUP. A node whose data directory is deleted,
+    replaced or unmounted stops with exit code 3.
     """
     # The imports below take a while. Ignore these signals until the node has its handlers, or they would kill it.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):

@@ -2,7 +2,6 @@
 
 import signal
 import sys
-from functools import partial
 from pathlib import Path
 
 import click
@@ -10,6 +9,7 @@ import click
 from raftpay.addresses import split_address
 from raftpay.gateway import server
 from raftpay.gateway.authentication import check_network
+from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.routes import check_prefix
@@ -72,7 +72,7 @@ def serve(
     The gateway keeps no state and has no rights of its own: callers send bearer tokens, and the nodes check them. Of
     the cluster's certificates it needs only nodes-ca.crt (`--certificate PATH/nodes-ca.crt`). A cluster without TLS has
     no tokens, and is served on loopback only. Run as many gateways as you like. SIGTERM or Ctrl-C stops the gateway
-    once the requests in progress are answered. SIGHUP reloads --tls-cert and --tls-key.
+    once the requests in progress are answered. It reloads --tls-cert and --tls-key when they change, and on SIGHUP.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     prefix, proxies = check_prefix(path_prefix), [*map(check_network, trusted_proxy)]
@@ -84,8 +84,7 @@ def serve(
         ) from error
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key go together: give both")
-    tls = server.tls_context(tls_cert, tls_key) if tls_cert and tls_key else None
-    reload = partial(server.reload_tls, tls, tls_cert, tls_key) if tls and tls_cert and tls_key else None
+    tls = HttpsCertificate(tls_cert, tls_key) if tls_cert and tls_key else None
     addresses = list(settings.named_addresses().values())
     limits = Limits(deadline_s=settings.deadline_s, idle_s_max=idle_timeout, wait_s_max=wait_max)
     nodes_ca = server.nodes_ca_of(settings.certificate())
@@ -94,5 +93,5 @@ def serve(
         url = server.url_of(listener, has_https=tls is not None)
         emit({"url": url}, is_json=settings.is_json, table=lambda: [f"serving {url} (API: {url}/docs)"])
         sys.stdout.flush()
-        server.serve(options, listener, tls, workers=workers, reload=reload, logs_json=log_format == "json")
+        server.serve(options, listener, tls, workers=workers, logs_json=log_format == "json")
     return ExitCode.OK
