@@ -365,6 +365,15 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#certificate_expiring"
+      - alert: RaftpayGatewayCertificateExpiring
+        expr: >-
+          raftpay_gateway_certificate_left_seconds < clamp_max(raftpay_gateway_certificate_lifetime_seconds / 4,
+          2592000)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the gateway {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#gateway_certificate_expiring"
       - alert: RaftpayClientCertificateExpiring
         expr: >-
           max by (job) (raftpay_condition{condition="client_certificate_expiring"} == 1)

@@ -12,7 +12,8 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
-from raftpay.gateway.metrics import RequestCounts
+from raftpay.gateway.certificate import Validity
+from raftpay.gateway.metrics import RequestCounts, certificate_lines
 from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
@@ -79,7 +80,10 @@ SITUATIONS = [
 BEHIND = {"raftpay_backup_behind_seconds{instance='a'}": "90x20", "raftpay_backup_behind_seconds{instance='b'}": "1x20"}
 SLOWER = {"raftpay_commit_seconds": "0.002x12 0.2x8"}
 SERVED = {"raftpay_gateway_requests_total{code='ok'}": "0+100x20"}
+NINETY_DAYS = {"raftpay_gateway_certificate_lifetime_seconds": f"{90 * 86_400}x20"}
 SCRAPED = [
+    ("GatewayCertificateExpiring", NINETY_DAYS | {"raftpay_gateway_certificate_left_seconds": f"{20 * 86_400}x20"}),
+    ("", NINETY_DAYS | {"raftpay_gateway_certificate_left_seconds": f"{29 * 86_400}x20"}),
     ("GatewayFailing", {"up{job='raftpay-gateway'}": "0x20"}),
     ("GatewayFailing", {"raftpay_gateway_reaches_ledger": "0x20"}),
     ("GatewayFailing", SERVED | {"raftpay_gateway_requests_total{code='unavailable'}": "0+10x20"}),
@@ -198,6 +202,7 @@ def port_of(cluster: LocalCluster, name: str) -> int:
 def test_rules_and_board_name_only_metrics_that_exist_and_prometheus_accepts_the_queries(cluster, query) -> None:
     _, text = get(port_of(cluster, "n1"), "/metrics")
     text += "".join(RequestCounts().lines(reaches_ledger=True))
+    text += "".join(certificate_lines(Validity(0, 1)))
     exported = set(re.findall(r"^(?:# TYPE )?(raftpay_\w+)", text, re.MULTILINE))
     exported |= {f"raftpay_relay_{name}" for name in RELAY_METRICS}
     expressions = [*QUERIES, *(rule["expr"] for rule in RULES.values())]

@@ -513,9 +513,25 @@ CONDITIONS: Final = {
             f"raftpay_certificate_left_seconds < {EXPIRY_WARNING_S}",
             "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}",
         ),
-        "`raftpay cert show` tells which to renew. Then send the node SIGHUP.",
+        "`raftpay cert show` tells which to renew. The node loads the new files by itself.",
         when=f"It, or its CA, has less than {EXPIRY_WARNING_S // 86_400} days left.",
         effect="After that, no node or client connects to it.",
+        cause=Cause.CERTIFICATE_EXPIRING,
+    ),
+    "gateway_certificate_expiring": HealthCondition(
+        "the certificate of a gateway expires soon",
+        Alert(
+            "GatewayCertificateExpiring",
+            "5m",
+            "raftpay_gateway_certificate_left_seconds < "
+            f"clamp_max(raftpay_gateway_certificate_lifetime_seconds / 4, {EXPIRY_WARNING_S})",
+            "The certificate of the gateway {{ $labels.instance }} expires in {{ $value | humanizeDuration }}",
+        ),
+        "Renew the files of `--tls-cert` and `--tls-key`. If they are new already, the gateway's log says why it does "
+        "not use them. Under systemd, a new key needs a restart.",
+        when=f"It has less than {EXPIRY_WARNING_S // 86_400} days and less than a quarter of its lifetime left. Only "
+        "Prometheus sees this.",
+        effect="After that, no caller connects to the gateway.",
         cause=Cause.CERTIFICATE_EXPIRING,
     ),
     "client_certificate_expiring": HealthCondition(
