@@ -26,14 +26,13 @@ from typing import Any, Final, Generic, TypeVar
 
 from msgspec import Raw, Struct
 
-from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, EventBatch, encode_ids, join_events
+from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, EventBatch, join_events
 from raftpay.client.attempts import Sent, send_with_retries, try_send
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.deadlines import DeadlineTimer
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, RetryState
 from raftpay.client.routing import Router
-from raftpay.client.turns import Encode, encode_each
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.protocol import LookupRequest, Operation, Read
@@ -58,8 +57,6 @@ CallResults = tuple[Any, ...]
 Spans = Iterable[tuple[int, int]]
 ResultsT = TypeVar("ResultsT")
 _ARRAY_OF_ONE: Final = join_events((), 1)
-# The batch of a queued call until the end of its turn, when `_check_turn` replaces it or fails the call.
-_UNCHECKED: Final = EventBatch(b"", 1, False)
 _count_of: Final = attrgetter("batch.count")
 
 
@@ -76,7 +73,7 @@ class BatchedCall(Struct, eq=False):
     # The request that carries the call, or None while the call is queued.
     shared: "SharedRequest | None" = None
 
-    def fail(self, error: Exception) -> None:
+    def fail(self, error: ClientError) -> None:
         if not self.done.done():
             self.done.set_exception(error)
 
@@ -183,9 +180,6 @@ class Batcher(ABC, Generic[ResultsT]):
         self._set_aside: set[SharedRequest] = set()
         # All unfinished calls, queued or sent.
         self._calls: dict[BatchedCall, None] = {}
-        # The calls of this turn that `send_unchecked` has queued, with their events or ids, and how to encode those.
-        self._unchecked: dict[BatchedCall, Any] = {}
-        self._encode: Encode | None = None
         self._deadlines = DeadlineTimer(self._expire_due)
         self._is_flush_due = False
         # True if the last request had one call and none was queued. The next call is then sent without waiting.
@@ -208,35 +202,13 @@ class Batcher(ABC, Generic[ResultsT]):
                 f"{self._advice}, when other calls have finished",
             )
         call = self._new_call(batch, deadline_s)
-        if self._sends_at_once:
+        if self._has_single_caller and not self._active_count and not self._queue:
             self._start([call])
         else:
             self._queue.append(call)
             if not self._is_flush_due:
                 self._flush_soon()
         return call
-
-    def send_unchecked(self, item: object, encode: Encode, deadline_s: float) -> BatchedCall:
-        """Like `send`, for one event or id that is checked with the others of this turn. `finish` raises its error."""
-        if self._sends_at_once:
-            return self.send(encode([item])[0], deadline_s)
-        call = self.send(_UNCHECKED, deadline_s)
-        if not self._unchecked:
-            # This does not wait for the next request, so an invalid call fails at once even if no node answers.
-            self._loop.call_soon(self._check_turn)
-        self._unchecked[call], self._encode = item, encode
-        return call
-
-    def _check_turn(self) -> None:
-        if self._encode is None:
-            return
-        # `_encode` refers to the client, which its session must not keep alive.
-        turn, encode, self._unchecked, self._encode = self._unchecked, self._encode, {}, None
-        for call, batch in zip(turn, encode_each(encode, list(turn.values())), strict=True):
-            if isinstance(batch, Exception):
-                call.fail(batch)
-            else:
-                call.batch, call.is_alone = batch, batch.is_alone
 
     def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
         """Send a call without waiting for the results of the call `before`. It takes effect only after `before`.
@@ -289,10 +261,6 @@ class Batcher(ABC, Generic[ResultsT]):
         """The number of requests that count towards the limit on requests in flight."""
         return len(self._in_flight) - len(self._set_aside)
 
-    @property
-    def _sends_at_once(self) -> bool:
-        return self._has_single_caller and not self._queue and not self._active_count
-
     def is_in_flight(self, ids: list[str]) -> bool:
         """Return whether any of these ids is in an unfinished request that may already have taken effect."""
         in_flight = list(self._in_flight)  # Copy the dict, because the blocking client calls this from another thread.
@@ -301,8 +269,7 @@ class Batcher(ABC, Generic[ResultsT]):
     def mark_all_in_doubt(self) -> None:
         """Record the ids of all unfinished calls in `in_doubt`, after a fork or after the event loop was closed."""
         for call in list(self._calls):
-            if call.batch is not _UNCHECKED:
-                self._in_doubt.add(call.batch.ids())
+            self._in_doubt.add(call.batch.ids())
 
     async def close(self) -> None:
         """Fail every waiting call, with an error that says whether the call may have taken effect."""
@@ -323,7 +290,6 @@ class Batcher(ABC, Generic[ResultsT]):
 
     def _flush(self) -> None:
         self._is_flush_due = False
-        self._check_turn()
         while self._queue and self._active_count < self._requests_max:
             calls = take_together(self._queue, self._size_bytes_max)
             if not calls:
@@ -558,9 +524,6 @@ class LookupBatcher(Batcher[list[Any]]):
     ) -> None:
         super().__init__(operation, connections, router, InDoubtIds())
         self._read, self._wants_leader, self._is_local = read, read == "linearizable", read == "local"
-
-    def encode(self, ids: list[str]) -> list[EventBatch]:
-        return [encode_ids(self._operation, ids, self._read)]
 
     def _params(self, joined: bytes) -> Sequence[object]:
         return Raw(joined), self._read

@@ -209,8 +209,6 @@ class ClientCore:
     _make_pool: Callable[..., ConnectionPool] = ConnectionPool
     # The names of the queries that go to a follower in groups (read_routing.py), rather than evenly to all followers.
     _grouped_queries: frozenset[str] = frozenset()
-    # Whether a lookup of one id is checked and encoded with the others of its turn (turns.py).
-    _shares_checks = False
 
     def __init__(
         self,
@@ -328,9 +326,6 @@ class ClientCore:
         """Begin a lookup by ids. The caller must await the result at once."""
         session = self._open_session()
         read = self._read if read is None else read
-        is_shared = self._shares_checks and (read, address, deadline_s) == ("linearizable", None, None)
-        if is_shared and type(ids) is list and len(ids) == 1 and (known := session.lookups.get((operation.name, read))):
-            return known.finish(known.send_unchecked(ids[0], known.encode, self._deadline_s))
         batch = encode_ids(operation, ids, read)
         batcher = session.lookups.get(key := (operation.name, read))
         if batcher is None and len(session.lookups) < LOOKUP_BATCHERS_MAX:

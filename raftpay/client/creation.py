@@ -41,8 +41,6 @@ class EventCreation(Generic[Event, ResultKind]):
     """
 
     batcher: type[EventBatcher] = EventBatcher
-    # Whether a call of one event is checked and encoded with the others of its turn (turns.py).
-    shares_checks = False
 
     def __init__(
         self,
@@ -73,14 +71,10 @@ class EventCreation(Generic[Event, ResultKind]):
         call: BatchedCall | None = None
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
-            is_shared = self.shares_checks and type(events) is list and len(events) == 1
-            batches = [] if is_shared else self._encode(self.kind, events)
+            batches = self._encode(self.kind, events)
             deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
-            if is_shared:
-                call = batcher.send_unchecked(events[0], self._encode_events, deadline_s)
-            elif len(batches) == 1:
+            if len(batches) == 1:
                 call = batcher.send(batches[0], deadline_s)
-            if call is not None:
                 ends_s, answers = call.ends_s, [await batcher.finish(call)]
             else:
                 ends_s = asyncio.get_running_loop().time() + deadline_s
@@ -99,7 +93,7 @@ class EventCreation(Generic[Event, ResultKind]):
         call: BatchedCall | None = None
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
-            call = batcher.send_unchecked(event, self._encode_events, self._deadline_s)
+            call = batcher.send(self._encode(self.kind, [event])[0], self._deadline_s)
             ends_s, results = call.ends_s, await batcher.finish(call)
         except (NotCommitted, Rejected) as error:
             self.check_not_in_doubt(error, [event], sent_before=False)
@@ -109,9 +103,6 @@ class EventCreation(Generic[Event, ResultKind]):
         if (number := results[1][0]) in self.kind.results.ok:
             return Outcome(self.kind.results.members[number], results[0]), results
         return (await self._with_refusals(self._outcomes([results]), [event], ends_s))[0], results
-
-    def _encode_events(self, events: list[Event]) -> list[EventBatch]:
-        return self._encode(self.kind, events)
 
     async def _with_refusals(
         self, outcomes: Outcomes[ResultKind], events: Sequence[Event], ends_s: float

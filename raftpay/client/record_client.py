@@ -143,7 +143,6 @@ class RecordClient(AsyncClient):
 
     # A gateway sends these a few at a time. Each costs a follower less than its question to the leader does.
     _grouped_queries = frozenset({Operations.account_transfers.name, Operations.balance_at.name})
-    _shares_checks = True
 
     def __init__(self, addresses: Sequence[str], **options: Any) -> None:
         super().__init__(addresses, **options)
@@ -151,7 +150,7 @@ class RecordClient(AsyncClient):
         accounts.batcher = transfers.batcher = transactions.batcher = _RecordBatcher
         accounts._outcomes = partial(_outcomes_of, accounts.kind.results)
         transfers._outcomes = partial(_outcomes_of, transfers.kind.results)
-        transactions._outcomes, transactions.shares_checks = _TransactionsWithRecords, True
+        transactions._outcomes = _TransactionsWithRecords
         # The account ids of the next call to `lookup_accounts`, which has not begun. `_lookup` is the task for it.
         self._gathered: list[str] = []
 
