@@ -54,7 +54,7 @@ _ELECTION_LOOK_S: Final = 0.1
 _PINGED_SILENCES_MAX: Final = 4
 _GREET: Final = Operations.greet.name
 # Replaces the error `restored` for a client that has nothing to miss, so that the request is sent again.
-_MOVING: Final = RpcError("unavailable", "nothing was written: the client is moving to the cluster that has taken over")
+_MOVING: Final = RpcError("unavailable", "nothing was written: the client has yet to greet the ledger that is open now")
 
 # The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
 ReplyOrError = RpcResponse | ConnectionError
@@ -209,9 +209,9 @@ class Connection(asyncio.Protocol):
         """Authenticate this connection with a token. Raises TokenRefusedError, ConnectionError or ProtocolError."""
         await self._begin(Operations.log_in, Token(token))
 
-    async def greet(self, lineage: int | None) -> Welcome:
-        """Tell the node which ledger the client knows (`lineage`), and return which ledger the node serves."""
-        self.epoch = await self._begin(Operations.greet, Greeting(lineage))
+    async def greet(self, greeting: Greeting) -> Welcome:
+        """Tell the node which ledger the client knows, and return which ledger the node serves."""
+        self.epoch = await self._begin(Operations.greet, greeting)
         return self.epoch
 
     async def _begin(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
@@ -453,7 +453,7 @@ class ConnectionPool:
 
         with contextlib.suppress(ConnectionError):
             if connection is not None:
-                connection.request(Operations.greet.name, Greeting(self.known.lineage), take)
+                connection.request(Operations.greet.name, self.known.greeting, take)
                 return done
         done.set_result(None)
         return done
@@ -537,7 +537,7 @@ class ConnectionPool:
     async def _greet(self, connection: Connection) -> None:
         """Tell the node which ledger the client uses, in a handshake. Even a standby is told: it may take over."""
         announced = self.known.lineage
-        epoch = await connection.greet(announced)
+        epoch = await connection.greet(self.known.greeting)
         self._meet(connection)
         if announced == self.known.lineage and not self._is_suspect(epoch):
             self._learn_lineage(connection)
@@ -545,7 +545,7 @@ class ConnectionPool:
         while announced != self.known.lineage:
             # The client has meanwhile learned its lineage from another node, so tell this node too.
             announced = self.known.lineage
-            await connection.greet(announced)
+            await connection.greet(self.known.greeting)
 
     def _learn_lineage(self, connection: Connection) -> None:
         # A node that knows of a successor takes no payment, although its epoch stays open until its last entry.
@@ -554,9 +554,8 @@ class ConnectionPool:
         before = self.known.lineage
         self.known.meet(connection.epoch)
         if before != self.known.lineage:
-            for other in self._open.values():
-                if other is not connection:
-                    other.tell(Operations.greet, Greeting(self.known.lineage))
+            for one in dict.fromkeys([connection, *self._open.values()]):
+                one.tell(Operations.greet, self.known.greeting)
 
     def _track(self, connection: Connection, method: str, on_reply: OnReply) -> OnReply:
         """Count a request while the client's ledger is tentative, and reconsider that choice if it gets `restored`."""
@@ -569,7 +568,7 @@ class ConnectionPool:
         self._awaited[asked] += 1
 
         def reconsider(refusal: RpcResponse) -> None:
-            goes_on = announced != known.lineage or self._follow_successor(connection.epoch)
+            goes_on = announced is None or announced != known.lineage or self._follow_successor(connection.epoch)
             on_reply(replace(refusal, error=_MOVING) if goes_on else refusal)
 
         def take(reply: ReplyOrError) -> None:
@@ -601,7 +600,7 @@ class ConnectionPool:
         if not any(count for lineage, count in self._awaited.items() if lineage != node.lineage):
             known.choose(node)
             for connection in self._open.values():
-                connection.tell(Operations.greet, Greeting(known.lineage))
+                connection.tell(Operations.greet, known.greeting)
         return True
 
     def _meet(self, connection: Connection) -> None:

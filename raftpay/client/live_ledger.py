@@ -11,6 +11,8 @@ server/lifecycle.py), which connection.py collects.
    its writes, the choice is tentative: the client has nothing to miss, and may go on at a successor.
 5. A client uses a test copy (`restore --copy`) only if all the client's addresses belong to that copy.
 6. Before a client accepts a ledger that might be stale, it searches its other addresses for a better one.
+7. No write takes effect before its client belongs to a ledger. A node may win an election, or open its ledger, between
+   its handshake and the write. So until then the client announces NO_LINEAGE, for which every ledger refuses writes.
 """
 
 from collections import Counter
@@ -19,8 +21,11 @@ from typing import Final
 
 from msgspec.structs import asdict
 
-from raftpay.protocol import EpochInfo, NodeStatus, Welcome
+from raftpay.protocol import EpochInfo, Greeting, NodeStatus, Welcome
 from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState, state_of
+
+# A lineage is 0 or a random number of 63 bits, so no ledger has this one.
+NO_LINEAGE: Final = 2**63 - 1
 
 
 def greeting_of(status: NodeStatus) -> Welcome:
@@ -152,6 +157,11 @@ class KnownLedger:
     @property
     def is_tentative(self) -> bool:
         return self.lineage is None or self._tentative_id != 0
+
+    @property
+    def greeting(self) -> Greeting:
+        """The handshake that tells a node which ledger this client may write to."""
+        return Greeting(NO_LINEAGE if self.lineage is None else self.lineage)
 
     def meet(self, node: Welcome) -> None:
         if self.lineage is None and node.is_open and not self.is_foreign_copy(node):

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.client import AsyncClient, OutcomeUnknown
+from raftpay.client.live_ledger import NO_LINEAGE
 from raftpay.errors import BooksRestored
 from raftpay.ledger import Account, Transfer
 from raftpay.protocol import EpochInfo, Welcome
@@ -42,7 +43,7 @@ def test_a_standby_is_told_which_ledger_a_client_pays_in_before_it_can_take_over
             await client.create_transfer(Transfer("t", "a", "b", 1))
 
             await standby.wait_until(lambda: standby.greetings[-1] == LINEAGE)
-            assert first.greetings == [None]
+            assert first.greetings == [NO_LINEAGE, LINEAGE]
 
     asyncio.run(scenario())
 
@@ -62,7 +63,7 @@ def test_a_client_that_began_before_the_ledger_was_opened_learns_which_it_is() -
                 connection.abort()
             await client.create_transfer(Transfer("t2", "a", "b", 1))
 
-            assert node.greetings == [None, None, LINEAGE]
+            assert node.greetings == [NO_LINEAGE, NO_LINEAGE, LINEAGE, LINEAGE]
 
     asyncio.run(scenario())
 
@@ -77,7 +78,7 @@ def test_a_new_client_that_meets_a_node_without_the_latest_entry_can_pay() -> No
 
             await client.create_transfer(Transfer("t", "a", "b", 1))
 
-            assert leader.greetings == [None]
+            assert leader.greetings == [NO_LINEAGE, LINEAGE]
 
     asyncio.run(scenario())
 
@@ -222,3 +223,35 @@ def test_a_client_does_not_go_on_in_an_unrelated_ledger() -> None:
         await check_is_told(new, client)
 
     with_sites(test)
+
+
+@pytest.mark.parametrize("standing", ["leaderless", "unopened", "standby"])
+@pytest.mark.parametrize(
+    ("write", "result"),
+    [
+        (lambda client: client.create_transfer(PAYMENT), (1, b"\0")),
+        (lambda client: client.create_account(Account("a", "EUR")), (1, b"\0")),
+        (lambda client: client.update_account("a", {"tier": "gold"}), (1, 0)),
+        (lambda client: client.set_unit("USDC", 6), (1, 0)),
+    ],
+    ids=["transfer", "account", "action", "setting"],
+)
+def test_a_client_whose_first_write_arrives_just_as_the_ledger_opens_notices_a_later_loss(standing, write, result):
+    def open_and_answer(arrival):
+        arrival.peer.epoch = WOKEN
+        if arrival.peer.greetings[-1] in (None, WOKEN.lineage):
+            arrival.answer_with(result)
+        else:
+            arrival.refuse("restored")
+
+    async def scenario():
+        async with peers() as (node,), AsyncClient([node.address]) as client:
+            node.epoch = replace(WOKEN, is_open=False, standing=standing)
+            node.usual = open_and_answer
+            await write(client)
+
+            node.epoch = SUCCESSOR
+            node.usual = answer_unless_restored
+            await check_is_told(node, client)
+
+    run_unhurried(scenario())
