@@ -27,9 +27,9 @@ RaftpayError
 ├── Refused                  the ledger refused an event, and `raise_for_refusal` was called
 ├── WebhookError             a webhook request is not genuine, or cannot be read
 └── ClientError              what a caller of the client library sees
-    ├── NotCommitted         no attempt of this client took effect: safe to send again
+    ├── NotCommitted         this call had no effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
-    └── Rejected             nothing took effect, and sending it again will not help
+    └── Rejected             this call had no effect, and sending it again will not help
         ├── BooksRestored    the ledger was restored since this client began: payments may be missing
         └── CursorLost       a cursor from before a restore, or from another ledger
 """
@@ -209,9 +209,10 @@ class ClientError(RaftpayError):
 
 
 class NotCommitted(ClientError):
-    """No attempt of this client took effect, and none will. It is safe to send the request again, with the same ids.
+    """This call had no effect, and will have none. It is safe to send the request again, with the same ids.
 
-    Do not switch to new ids: if another process has sent the same ids, that would pay twice.
+    No earlier call of this client has left these ids in doubt. But one may have returned `created` for them, or another
+    process may have sent them. So do not switch to new ids, or pay in another way: that could pay twice.
     """
 
 
@@ -231,7 +232,7 @@ class OutcomeUnknown(ClientError):
 
 
 class Rejected(ClientError):
-    """No attempt of this client took effect, and sending it again will not help. The message says what to correct.
+    """This call had no effect, and sending it again will not help. The message says what to correct.
 
     code: why, as a word that will not change. Later releases may add others.
         `token`: the token is unknown or missing, or access was revoked.

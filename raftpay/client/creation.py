@@ -1,8 +1,8 @@
 """Runs one call that creates accounts, transfers or transactions, and chooses the right error if it fails.
 
-NotCommitted and Rejected promise that no attempt of this client with these ids took effect, even in an earlier call. If
-that is not certain, OutcomeUnknown is raised instead. The batcher knows what became of the current request, and
-in_doubt.py remembers the unanswered attempts of earlier calls.
+NotCommitted and Rejected promise that the call had no effect, and that no earlier call of this client left these ids in
+doubt. Otherwise OutcomeUnknown is raised. The batcher knows what became of the current request, and in_doubt.py
+remembers the unanswered attempts of earlier calls. Nothing remembers the results that earlier calls have returned.
 """
 
 import asyncio

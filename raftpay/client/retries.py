@@ -25,8 +25,9 @@ from raftpay.protocol.recovery import ANNOUNCED_METHODS
 from raftpay.wire.rpc import LACKS_HISTORY, RpcError, with_reason_and_field
 
 RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
-# The advice in a NotCommitted error. It says "this client", because another process may have sent the same ids.
-SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
+# The advice in a NotCommitted error. It says "this call", because an earlier call may have returned a result for the
+# same ids, and another process may have sent them.
+SEND_AGAIN: Final = "This call had no effect. It is safe to send it again, with the same ids"
 ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
 # Matches "nothing was written" in a node's error. The client rewords it, because an earlier attempt may have succeeded.
 _NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")

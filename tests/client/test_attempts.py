@@ -209,9 +209,7 @@ def test_a_node_that_cannot_be_reached_means_that_it_did_not_happen() -> None:
     async def test() -> None:
         gone = await free_address()
         async with AsyncClient([gone]) as client:
-            with pytest.raises(
-                NotCommitted, match=f"last from {gone}: .*never sent.*No attempt of this client took effect"
-            ):
+            with pytest.raises(NotCommitted, match=f"last from {gone}: .*never sent.*This call had no effect"):
                 await client.create_transfers([transfer()], deadline_s=0.1)
 
     run(test)

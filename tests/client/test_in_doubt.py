@@ -52,7 +52,7 @@ def test_who_sends_again_what_may_have_happened_is_not_told_that_it_did_not() ->
         another = await error_of(client.create_transfer(transfer("t2"), deadline_s=0.1))
 
         assert (type(again), type(another)) == (OutcomeUnknown, NotCommitted)
-        assert "No attempt" not in str(again)
+        assert "It is safe" not in str(again)
         assert "with the same ids" in str(again)
 
     run(test)
@@ -315,5 +315,19 @@ def test_calls_that_end_together_do_not_look_through_each_other(monkeypatch: pyt
 
         assert {type(call.exception()) for call in calls} == {OutcomeUnknown}
         assert len(looks) < 10
+
+    run(test)
+
+
+def test_the_failed_repeat_of_an_acknowledged_payment_speaks_only_of_itself():
+    async def test(node, client):
+        payment = Transfer("order-1", "a", "b", 1)
+        assert await client.create_transfer(payment)
+        node.usual = refuse("unavailable")
+
+        with pytest.raises(NotCommitted) as raised:
+            await client.create_transfer(payment, deadline_s=0.05)
+
+        assert raised.value.args[1] == "This call had no effect. It is safe to send it again, with the same ids"
 
     run(test)
