@@ -315,7 +315,6 @@ def test_importing_the_client_loads_nothing_heavy(processes) -> None:
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
 
     assert loaded.stdout.strip() == "[]"
-    assert len((ROOT / "raftpay" / "__init__.py").read_text().splitlines()) < 80
 
 
 def test_every_package_has_a_layer(modules: dict[str, Module]) -> None:

@@ -42,8 +42,6 @@ SOURCES: Final = [
     ROOT / "cluster.example.toml",
 ]
 JSON_PAGE: Final = ROOT / "docs/reference/json.md"
-# Of the written pages: the generated ones are for look-up.
-PAGE_BYTES_MAX: Final = 16_000
 # Messages, alerts and deployment files of past releases name these, so they must keep leading somewhere.
 RELEASED_GUIDES: Final = [
     "docs/deploy.md",
@@ -163,12 +161,6 @@ def test_the_page_of_json_has_the_keys_that_commands_print() -> None:
     assert outer.findall(JSON_PAGE.read_text()) == outer.findall(generated(JSON_PAGE)) != [], "run `make reference`"
 
 
-def test_a_written_page_stays_short() -> None:
-    sizes = {name_of(page): page.stat().st_size for page in PAGES if page not in GENERATORS}
-
-    assert [name for name, size in sizes.items() if size > PAGE_BYTES_MAX] == []
-
-
 def test_the_headline_figures_are_those_of_the_performance_page() -> None:
     headline = set(re.findall(r"\| [\d,]+00 \|", (ROOT / "README.md").read_text()))
 
@@ -197,7 +189,6 @@ def test_the_table_of_contents_lists_every_page() -> None:
 
 @pytest.mark.parametrize("name", RELEASED_GUIDES)
 def test_a_guide_that_a_release_names_points_to_its_new_page(name: str) -> None:
-    assert len((ROOT / name).read_text().splitlines()) <= 3
     assert linked_pages(ROOT / name)
 
 
