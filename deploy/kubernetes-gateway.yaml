@@ -50,7 +50,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: raftpay:0.6.0
+          image: raftpay:0.7.0
           args:
             - serve
             - --listen=0.0.0.0:7300

@@ -48,7 +48,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: relay
-          image: raftpay:0.6.0
+          image: raftpay:0.7.0
           args:
             - relay
             - run
