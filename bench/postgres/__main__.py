@@ -1,10 +1,14 @@
 """Sends the same requests to raftpay and to PostgreSQL, each with three durable replicas, and prints the ratios.
 
 The contestants take short turns, so that a drifting machine treats them alike:
+  workers, psycopg      raftpay and PostgreSQL, from processes that each make one blocking call at a time
   python, http          raftpay, from 64 tasks on one Python client, or from wrk through one gateway worker
-  python-tls, http-tls  the same with TLS on every connection, and with a token that is limited to some accounts
+  …-tls                 raftpay with TLS on every connection, and with a token that is limited to some accounts
   postgres              PostgreSQL without TLS, from pgbench with 64 connections and prepared statements
   …-large, …-before     raftpay with the history of --large (reads only), and with the code of --before
+
+`workers` is balances and transfers from 1 to 64 such processes. `steady` is their latency at 1,000 transfers a second,
+in one long turn. The other shapes are for the other contestants.
 
 `payer` is one caller's transfers, alone and beside 64 readers of the last 20. `cards` is batches of holds and of their
 captures, against batches of ordinary transfers. `empty` is a route that does nothing. Only on request: `quiet_account`
@@ -13,7 +17,7 @@ has one old payment.
 `python` and `postgres` also make each read of history cold: their own files are then dropped from the page cache ten
 times a second, and PostgreSQL's buffers are as small as a raftpay node's cache.
 
-A default run takes about seven minutes. On a busy machine, trust only the processor times.
+A default run takes about twelve minutes. On a busy machine, trust only the processor times.
 """
 
 import argparse
@@ -26,13 +30,28 @@ from pathlib import Path
 from typing import Final
 
 from bench.postgres import database, report
-from bench.postgres.contestants import ByPgbench, ByPython, ByWrk, Contestant, Deployment, Order
+from bench.postgres.contestants import (
+    ByPgbench,
+    ByPython,
+    ByWorkers,
+    ByWrk,
+    Contestant,
+    Deployment,
+    Order,
+    start_psycopg,
+)
 from bench.postgres.processes import SOURCE, processor_s
 from bench.postgres.report import COLD, HISTORY, Figures, Key
 from bench.postgres.requests import REQUESTS
 
 # A shape is the requests that are sent at the same time, each with its number of callers. The first is measured.
+WORKER_SHAPES: Final = {
+    **{f"balance_{count}": [("balance", count)] for count in (1, 64)},
+    **{f"transfer_{count}": [("transfer", count)] for count in (1, 16, 64)},
+    "steady": [("transfer", 32)],
+}
 SHAPES: Final = {
+    **WORKER_SHAPES,
     **{name: [(name, request.callers)] for name, request in REQUESTS.items()},
     **{COLD + name: [(name, REQUESTS[name].callers)] for name in HISTORY},
     "payer": [("transfer", 1)],
@@ -42,13 +61,16 @@ SHAPES: Final = {
 GROUPS: Final = {
     **{name: [name] for name, request in REQUESTS.items() if request.is_read and name != "empty"},
     **{name: [name, COLD + name] for name in HISTORY},
+    "workers": [shape for shape in WORKER_SHAPES if shape != "steady"],
+    "steady": ["steady"],
     "payer": ["payer", "payer_beside_readers"],
     "transfer": ["empty", "transfer"],
     "transaction": ["transaction"],
     "cards": ["ordinary", "cards"],
 }
 ON_REQUEST: Final = ("quiet_account",)
-CONTESTANTS: Final = ("python", "python-tls", "http", "http-tls", "postgres")
+CONTESTANTS: Final = ("workers", "workers-tls", "psycopg", "python", "python-tls", "http", "http-tls", "postgres")
+STEADY_RATE: Final = 1000
 # Servers that together use less than this share of a core have finished the work that a turn left them.
 QUIET_SHARE: Final = 0.15
 QUIET_EVERY_S: Final = 0.1
@@ -70,7 +92,10 @@ def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figur
         contestant.evict()
     begin_s = time.time() + contestant.warm_up_s
     with contextlib.ExitStack() as stack:
-        orders = [Order(request, callers, begin_s, begin_s + seconds, is_cold) for request, callers in SHAPES[shape]]
+        rate = STEADY_RATE if shape == "steady" else 0
+        orders = [
+            Order(request, callers, begin_s, begin_s + seconds, is_cold, rate) for request, callers in SHAPES[shape]
+        ]
         senders = [stack.enter_context(contestant.sending(order)) for order in orders]
         processes = {"sender": [senders[0].pid], **contestant.servers} if len(senders) == 1 else {}
         for sign, time_s in ((-1, begin_s), (1, begin_s + seconds)):
@@ -79,16 +104,19 @@ def take_turn(contestant: Contestant, shape: str, seconds: float, figures: Figur
                 time.sleep(max(0, min(EVICT_EVERY_S, time_s - time.time())))
             time.sleep(max(0, time_s - time.time()))
             figures.processor_s.update({name: sign * sum(map(processor_s, pids)) for name, pids in processes.items()})
-        (count, took_s, median_s), *others = [sender.finish() for sender in senders]
+        (count, took_s, median_s, *tail_s), *others = [sender.finish() for sender in senders]
     figures.count += count
     figures.others_count += sum(other[0] for other in others)
     figures.seconds += took_s
     figures.medians_s.append(median_s)
+    figures.tail_s = tail_s if rate else []
     wait_quiet(contestant.servers["servers"], seconds_max=3)
 
 
 def takes_part(name: str, contestant: Contestant, shape: str) -> bool:
     requests = [request for request, _ in SHAPES[shape]]
+    if (shape in WORKER_SHAPES) != isinstance(contestant, ByWorkers):
+        return False
     if name.endswith("-large") and (shape == "empty" or not REQUESTS[requests[0]].is_read):
         return False
     if shape.startswith(COLD) and (name.startswith("http") or "-tls" in name):
@@ -103,21 +131,34 @@ def start_all(
     sizes = {"accounts": given.accounts, "transfers": given.transfers}
     contestants: dict[str, Contestant] = {}
     deployments: dict[str, Deployment] = {}
+    postgres: database.Database | None = None
     for name in given.only:
-        if name == "postgres":
-            started = stack.enter_context(database.started(folder / name, **sizes))
-            print(started.run("postgres", "--version"), flush=True)
-            contestants[name] = ByPgbench(started, sizes)
+        if name in ("postgres", "psycopg"):
+            if postgres is None:
+                postgres = stack.enter_context(database.started(folder / "postgres", **sizes))
+                print(postgres.run("postgres", "--version"), flush=True)
+            if name == "psycopg":
+                contestants[name] = ByWorkers(start_psycopg(stack, postgres, given.accounts), postgres.pids)
+            else:
+                contestants[name] = ByPgbench(postgres, sizes)
             continue
         way, _, tls = name.partition("-")
         variants = [("", SOURCE, sizes)]
-        variants += [("-large", SOURCE, sizes | {"transfers": given.large})] if given.large and not tls else []
+        variants += (
+            [("-large", SOURCE, sizes | {"transfers": given.large})]
+            if given.large and name in ("python", "http")
+            else []
+        )
         variants += [("-before", given.before.resolve(), sizes)] if given.before else []
         for suffix, source, own_sizes in variants:
             if (key := f"raftpay{tls}{suffix}") not in deployments:
                 deployments[key] = Deployment(stack, folder / key, source, has_tls=bool(tls), sizes=own_sizes)
                 wait_quiet(deployments[key].pids, seconds_max=300)
-            contestants[name + suffix] = (ByPython if way == "python" else ByWrk)(deployments[key])
+            deployment = deployments[key]
+            if way == "workers":
+                contestants[name + suffix] = ByWorkers(deployment.start_workers(), deployment.pids)
+            else:
+                contestants[name + suffix] = (ByPython if way == "python" else ByWrk)(deployment)
     return contestants, [*deployments.values()]
 
 
@@ -139,12 +180,14 @@ def run(given: argparse.Namespace) -> None:
                 for name, contestant in contestants.items()
                 if takes_part(name, contestant, shape)
             ]
-            for number in range(given.rounds):
-                for deployment in deployments if group == "payer" or REQUESTS[group].is_read else ():
+            seconds = given.steady_seconds if group == "steady" else given.seconds
+            has_reads = group == "payer" or (group in REQUESTS and REQUESTS[group].is_read)
+            for number in range(1 if group == "steady" else given.rounds):
+                for deployment in deployments if has_reads else ():
                     deployment.read_index()
                 # Cold turns come last, because they undo `read_index`.
                 for shape, name in sorted(keys[:: -1 if number % 2 else 1], key=lambda key: key[0].startswith(COLD)):
-                    take_turn(contestants[name], shape, given.seconds, found.setdefault((shape, name), Figures()))
+                    take_turn(contestants[name], shape, seconds, found.setdefault((shape, name), Figures()))
             for key in keys:
                 report.print_figures(key, found[key])
     report.print_ratios(found)
@@ -161,6 +204,7 @@ def main() -> None:
     parser.add_argument("--large", type=int, metavar="TRANSFERS", help="also read from a history of this size")
     parser.add_argument("--before", type=Path, metavar="PATH", help="also run the compiled source of another release")
     parser.add_argument("--seconds", type=float, default=1.0, help="of a turn (1)")
+    parser.add_argument("--steady-seconds", type=float, default=60.0, help="of the turn at a steady rate (60)")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each contestant with each shape (3)")
     parser.add_argument("--folder", type=Path, default=Path("/var/tmp"), help="on the disk to use (/var/tmp)")
     given = parser.parse_args()
@@ -168,7 +212,10 @@ def main() -> None:
     for chosen, known in ((given.shapes, GROUPS), (given.only, CONTESTANTS)):
         if unknown := sorted(set(chosen) - set(known)):
             parser.error(f"found {', '.join(unknown)}, expected some of {', '.join(known)}")
-    if given.accounts < 2 or min(given.transfers, given.rounds, given.seconds, given.large or 1) <= 0:
+    if (
+        given.accounts < 2
+        or min(given.transfers, given.rounds, given.seconds, given.steady_seconds, given.large or 1) <= 0
+    ):
         parser.error("expected at least two accounts, and sizes, seconds and rounds above 0")
     if given.before and not (given.before / "raftpay").is_dir():
         parser.error(f"--before: {given.before} has no folder raftpay, expected the source of another release")

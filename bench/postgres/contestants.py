@@ -1,4 +1,4 @@
-"""The ways in which requests are sent: to raftpay by its Python client or by wrk, and to PostgreSQL by pgbench.
+"""The ways in which requests are sent: to raftpay by its Python clients or wrk, to PostgreSQL by psycopg or pgbench.
 
 Each gets time to connect and warm up. Only the requests between two given times count.
 """
@@ -43,14 +43,19 @@ class Order:
     begin_s: float
     end_s: float
     is_cold: bool
+    # Requests a second, or 0 if each caller sends its next request when it has the answer to the last.
+    rate: int
 
 
 @dataclass(frozen=True)
 class Sending:
-    """A process that carries out an order. After the order's end, `finish` returns count, seconds and median wait."""
+    """A process that carries out an order. After the order's end, `finish` returns count, seconds and median wait.
+
+    Workers add the waits that report.TAIL names.
+    """
 
     pid: int
-    finish: Callable[[], tuple[float, float, float]]
+    finish: Callable[[], tuple[float, ...]]
 
 
 class Contestant(Protocol):
@@ -70,7 +75,7 @@ class Contestant(Protocol):
 
 
 class PythonClient:
-    """A process of python_client.py."""
+    """A process of python_client.py or workers.py."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self.process = process
@@ -131,6 +136,9 @@ class Deployment:
     def _start_client(self) -> PythonClient:
         return PythonClient(self._start(_HERE / "python_client.py", self._config_path, json.dumps(self.sizes)))
 
+    def start_workers(self) -> PythonClient:
+        return PythonClient(self._start(_HERE / "workers.py", self.sizes["accounts"], self._config_path))
+
     def index_files(self) -> Iterator[Path]:
         return self.folder.glob("*/index/*")
 
@@ -161,6 +169,33 @@ class ByPython:
         span = {"begin_s": order.begin_s, "end_s": order.end_s}
         client.tell(request=order.request, callers=order.callers, **span, times=self._deployment.times)
         yield Sending(client.process.pid, lambda: tuple(client.answer()))
+
+
+class ByWorkers:
+    """Worker processes with one blocking call each, which use either raftpay's Client or psycopg."""
+
+    warm_up_s = 0.5
+
+    def __init__(self, workers: PythonClient, server_pids: list[int]) -> None:
+        self._workers = workers
+        self.servers = {"servers": server_pids}
+
+    def can_send(self, request: str) -> bool:
+        return request in ("transfer", "balance")
+
+    def evict(self) -> None:
+        """Do nothing, because workers read no history."""
+
+    @contextlib.contextmanager
+    def sending(self, order: Order) -> Iterator[Sending]:
+        span = {"begin_s": order.begin_s, "end_s": order.end_s}
+        self._workers.tell(request=order.request, callers=order.callers, rate=order.rate, **span)
+        yield Sending(self._workers.process.pid, lambda: tuple(self._workers.answer()))
+
+
+def start_psycopg(stack: contextlib.ExitStack, database: Database, accounts: int) -> PythonClient:
+    command = [sys.executable, "-P", _HERE / "workers.py", accounts]
+    return PythonClient(stack.enter_context(running(command, env=database.environment, **_PIPES)))
 
 
 class ByWrk:

@@ -31,6 +31,7 @@ checkpoint_timeout = 30min
 random_page_cost = 1.1
 plan_cache_mode = force_generic_plan
 jit = off
+max_connections = 200
 """
 
 

@@ -7,10 +7,18 @@ from dataclasses import dataclass, field
 from typing import Final
 
 PROCESSES: Final = ("sender", "gateway", "servers")
-LATENCIES: Final = ("payer", "payer_beside_readers")
+LATENCIES: Final = ("payer", "payer_beside_readers", "steady")
+TAIL: Final = ("p99", "p99.9", "longest")
 HISTORY: Final = ("last_20", "old_transfer", "past_balance")
 COLD: Final = "cold_"
 _AIMS_AGAINST_POSTGRES: Final = {("last_20", "python"): 1.3, ("balance", "python"): 1.3, ("balance", "http"): 0.7}
+_AIMS_AGAINST_PSYCOPG: Final = {
+    "transfer_64": 2.5,
+    "transfer_16": 2.0,
+    "transfer_1": 0.9,
+    "balance_64": 1.1,
+    "balance_1": 0.25,
+}
 
 
 @dataclass
@@ -22,6 +30,8 @@ class Figures:
     # The requests that other callers have made meanwhile.
     others_count: float = 0
     medians_s: list[float] = field(default_factory=list)
+    # At a steady rate, the waits that TAIL names.
+    tail_s: list[float] = field(default_factory=list)
     # The processor seconds during the turns, by the names in PROCESSES.
     processor_s: Counter[str] = field(default_factory=Counter)
 
@@ -57,6 +67,8 @@ def print_figures(key: Key, figures: Figures) -> None:
     shown = [cost if figures.processor_s[name] else "" for name, cost in zip(PROCESSES, costs, strict=True)]
     line = f"{key[0]:22}{key[1]:22}{figures.rate:10,.0f}{median:>11}{shown[0]:>32}{shown[1]:>9}{shown[2]:>9}"
     print(line.rstrip(), flush=True)
+    for name, wait_s in zip(TAIL, figures.tail_s, strict=False):
+        print(f"  {name:52}{wait_s * 1e3:11.2f}", flush=True)
     if figures.others_count:
         print(f"{'  its readers':44}{figures.others_count / figures.seconds:10,.0f}", flush=True)
 
@@ -66,6 +78,9 @@ def _comparisons(keys: list[Key]) -> Iterator[tuple[str, Key, Key, float | None]
     for shape, name in keys:
         if name in ("python", "http"):
             yield "against PostgreSQL", (shape, name), (shape, "postgres"), _AIMS_AGAINST_POSTGRES.get((shape, name))
+        if name.startswith("workers"):
+            aim = _AIMS_AGAINST_PSYCOPG.get(shape) if name == "workers" else None
+            yield "against psycopg", (shape, name), (shape, "psycopg"), aim
         if shape.startswith(COLD):
             aim = 0.6 if (shape, name) == ("cold_old_transfer", "python") else None
             yield "from the disk, against from the page cache", (shape, name), (shape.removeprefix(COLD), name), aim

@@ -26,16 +26,19 @@ def folder():
 
 def test_a_run_measures_every_shape_prints_the_ratios_and_leaves_nothing(folder):
     sizes = ["--accounts=200", "--transfers=3000", "--large=9000", "--seconds=0.2", "--rounds=1", f"--folder={folder}"]
+    sizes.append("--steady-seconds=0.5")
 
     said = subprocess.check_output([sys.executable, "-m", "bench.postgres", *GROUPS, *sizes], cwd=SOURCE, text=True)
 
-    rows = re.findall(r"^(\w+) +(python|http|postgres)(\S*) +([\d,]+) ", said, re.MULTILINE)
+    rows = re.findall(r"^(\w+) +(workers|psycopg|python|http|postgres)(\S*) +([\d,]+) ", said, re.MULTILINE)
     assert {shape for shape, *_ in rows} == set(SHAPES)
     assert {way + variant for _, way, variant, rate in rows if rate != "0"} == {
-        "postgres",
+        *("postgres", "psycopg", "workers", "workers-tls"),
         *(way + variant for way in ("python", "http") for variant in ("", "-tls", "-large")),
     }
     assert re.search(r"^against PostgreSQL .*\n  balance +python +\S+ +\S+ +1.3", said, re.MULTILINE)
+    assert re.search(r"^  transfer_64 +workers +\S+ +\S+ +2.5", said, re.MULTILINE)
+    assert re.search(r"^steady +psycopg .*\n  p99 +\d", said, re.MULTILINE)
     assert [*folder.iterdir()] == []
 
 
