@@ -225,6 +225,20 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         assert self._below is not None
         self._below.close()
 
+    # ---- calls from a thread that has borrowed the socket (lent_socket.py). Both raise ssl.SSLError.
+
+    def encrypt(self, data: bytes) -> bytes:
+        while data:
+            data = data[self._tls.write(data) :]
+        return self._outgoing.read()
+
+    def decrypt(self, data: bytes) -> bytes:
+        self._incoming.write(data)
+        received = self._decrypt()
+        if self._has_ended and not received:
+            raise ssl.SSLZeroReturnError(ssl.SSL_ERROR_ZERO_RETURN, "the other side closed the connection")
+        return received
+
     # ---- calls from the protocol
 
     def write(self, data: Any) -> None:
