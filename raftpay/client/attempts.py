@@ -8,6 +8,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from msgspec import Struct
+
+from raftpay.client.arguments import EventBatch
 from raftpay.client.connection import Connection, ConnectionPool, OnReply, ReplyOrError, TokenRefusedError
 from raftpay.client.live_ledger import COPY_SKIP_REASON
 from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
@@ -30,6 +33,29 @@ _OF_ANY_CLUSTER: Final = (
 )
 # These methods are meant for a restored or standby cluster, so the client does not redirect them to the live ledger.
 _OPENING: Final = ("opening", "open_books", "take_over")
+
+
+class DirectAttempt(Struct, eq=False):
+    """The first attempt of a blocking call, made in its caller's thread (loan.py). A batcher can carry on from it."""
+
+    batch: EventBatch
+    # When the call began, by `time.monotonic`.
+    began_s: float
+    # Both are set just before the request is sent.
+    address: str = ""
+    message_id: int = 0
+    reply: ReplyOrError | None = None
+    # Set once a batcher has adopted the attempt.
+    on_reply: OnReply | None = None
+
+    @property
+    def is_sent(self) -> bool:
+        return self.message_id != 0
+
+    def end(self, reply: ReplyOrError) -> None:
+        self.reply = reply
+        if self.on_reply is not None:
+            self.on_reply(reply)
 
 
 def try_send(connection: Connection | None, retry_state: RetryState, params: Params, on_reply: OnReply) -> Sent | None:

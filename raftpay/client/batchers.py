@@ -14,6 +14,7 @@ event, and one for each kind of lookup and `read` mode.
 """
 
 import asyncio
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -27,7 +28,7 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec import Raw, Struct
 
 from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, EventBatch, join_events
-from raftpay.client.attempts import Sent, send_with_retries, try_send
+from raftpay.client.attempts import DirectAttempt, Sent, send_with_retries, try_send
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.deadlines import DeadlineTimer
 from raftpay.client.in_doubt import InDoubtIds
@@ -210,6 +211,34 @@ class Batcher(ABC, Generic[ResultsT]):
                 self._flush_soon()
         return call
 
+    def request_for(self, batch: EventBatch) -> tuple[str, Sequence[object]]:
+        """Return the method and the parameters that carry one call alone. Any thread may call this."""
+        return self._method, self._params(join_events((batch.body,), batch.count))
+
+    def try_results(self, attempt: DirectAttempt) -> ResultsT | None:
+        """Return the results of an attempt, or None unless it has succeeded. Any thread may call this."""
+        reply = attempt.reply
+        if type(reply) is not RpcResponse or reply.error is not None:
+            return None
+        try:
+            return self._results(reply, attempt.batch.count, ((0, attempt.batch.count),))[0]
+        except ProtocolError:
+            return None
+
+    def adopt(self, attempt: DirectAttempt, deadline_s: float) -> BatchedCall:
+        """Like `send`, for a call that began in its caller's thread. What was sent there is its first attempt."""
+        if not attempt.is_sent:
+            return self.send(attempt.batch, deadline_s)
+        call = self._new_call(attempt.batch, deadline_s, spent_s=time.monotonic() - attempt.began_s)
+        shared = self._share([call])
+        shared.event_count = attempt.batch.count
+        shared.retry_state.address = attempt.address
+        shared.retry_state.sent()
+        attempt.on_reply = partial(self._first_attempt_ended, shared)
+        if attempt.reply is not None:
+            attempt.on_reply(attempt.reply)
+        return call
+
     def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
         """Send a call without waiting for the results of the call `before`. It takes effect only after `before`.
 
@@ -248,9 +277,10 @@ class Batcher(ABC, Generic[ResultsT]):
         del self._calls[call]
         call.shared = None
 
-    def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
+    def _new_call(self, batch: EventBatch, deadline_s: float, spent_s: float = 0.0) -> BatchedCall:
         is_alone = batch.is_alone or batch.count >= self._alone_count
-        call = BatchedCall(batch, is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
+        ends_s = self._loop.time() + deadline_s - spent_s
+        call = BatchedCall(batch, is_alone, deadline_s, ends_s, self._loop.create_future())
         self._calls[call] = None
         self._deadlines.add(call.ends_s)
         self._waiting_events += batch.count

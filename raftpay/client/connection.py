@@ -22,6 +22,7 @@ from raftpay.client.retries import leaves_no_trace
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
 from raftpay.protocol.ledger_state import MAYBE_STALE, LedgerState
+from raftpay.wire.lent_socket import LentSocket
 from raftpay.wire.rpc import (
     MESSAGE_ID_MAX,
     Params,
@@ -120,6 +121,8 @@ class Connection(asyncio.Protocol):
         # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
         self._close_reason = ""
         self.is_open = False
+        # True while a blocking caller may be using the socket (loan.py).
+        self.is_lent = False
         # The node's latest handshake reply, which says which ledger it serves.
         self.epoch = Welcome(is_open=False)
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
@@ -142,10 +145,11 @@ class Connection(asyncio.Protocol):
         """
         if not self.is_open:
             raise ConnectionError("the connection is closed")
+        if self.is_lent:
+            raise ConnectionError("a blocking call is using the connection")
         if len(self._unanswered) >= UNANSWERED_MAX:
             raise ConnectionError(f"{UNANSWERED_MAX} requests are unanswered on this connection")
-        self._last_id = self._last_id % MESSAGE_ID_MAX + 1
-        data = encode_request(self._last_id, method, params)
+        data = encode_request(self.next_message_id(), method, params)
         if method == _GREET:
             self._greeting_id = self._last_id
         elif not is_internal:
@@ -162,6 +166,31 @@ class Connection(asyncio.Protocol):
                 self._loop.call_soon(self._write_coalesced)
             self._coalesced.append(data)
         return self._last_id
+
+    def next_message_id(self) -> int:
+        self._last_id = self._last_id % MESSAGE_ID_MAX + 1
+        return self._last_id
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._unanswered and not self._decoder.part_bytes and not self._transport.is_closing()
+
+    def lend(self) -> LentSocket:
+        """Stop using the socket of this idle connection, and return it. Raises OSError."""
+        socket = LentSocket(self._transport)
+        self.is_lent = True
+        return socket
+
+    def adopt(self, message_id: int, on_reply: OnReply, *, silent_s: float) -> None:
+        """Await the response to a request that a borrower sent `silent_s` ago."""
+        if not self.is_open:
+            on_reply(ConnectionError(self._close_reason))
+            return
+        self._unanswered[message_id] = on_reply
+        self._heard_at = self._served_at = self._loop.time() - silent_s
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+        self._watchdog = self._loop.call_later(max(0.0, self._timeouts.suspicion_s - silent_s), self._watch)
 
     @property
     def coalesced_count(self) -> int:
@@ -328,6 +357,8 @@ class ConnectionPool:
         self.is_closed = False
         # Called after each handshake, so that the router can follow changes of membership.
         self.on_greeting: Callable[[], None] = lambda: None
+        # Runs work once no connection is lent. The blocking Client replaces it (loan.py).
+        self.recall: Callable[[Callable[[], None]], None] = lambda work: work()
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         # The handshakes that the current search for the live ledger has sent, and the loop time at which it gives up.
@@ -422,8 +453,11 @@ class ConnectionPool:
             await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
     def _greet_periodically(self, turn: int) -> None:
-        """Repeat the handshake with all connected nodes, and with one node of another cluster, chosen in turn."""
         self._timer = self._loop.call_later(GREET_EVERY_S, self._greet_periodically, turn + 1)
+        self.recall(lambda: self._greet_known(turn))
+
+    def _greet_known(self, turn: int) -> None:
+        """Repeat the handshake with all connected nodes, and with one node of another cluster, chosen in turn."""
         connected = [address for address, connection in self._open.items() if connection.is_open]
         covered = {*connected, *(member for node in self._greetings() for member in node.members)}
         others = [one for one in self._addresses() if one not in covered and one not in self.known.clusters.former]

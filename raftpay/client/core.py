@@ -29,7 +29,7 @@ from raftpay.client.arguments import (
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.batchers import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
 from raftpay.client.changes import ChangeStreamReader
-from raftpay.client.connection import ConnectionPool, SilenceTimeouts
+from raftpay.client.connection import Connection, ConnectionPool, SilenceTimeouts
 from raftpay.client.creation import EventCreation, add_reasons
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.leader_probe import LeaderProbe
@@ -102,6 +102,7 @@ class ClientSession:
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
         self.process: Final = os.getpid()
+        self._router = router
         timeouts = SilenceTimeouts(
             silence_s_max,
             SUSPICION_S,
@@ -124,6 +125,11 @@ class ClientSession:
         # Close the session when the client is collected. A strong reference here would keep the whole loop alive.
         self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
         self.finalizer.atexit = False
+
+    def leader_connection(self) -> Connection | None:
+        """Return the connection on which a write or a linearizable lookup would be sent at once. This only reads."""
+        leader = self._router.leader
+        return None if leader is None else self.connections.ready(leader)
 
     async def send(
         self, retry_state: RetryState, params: Params, deadline_s: float, *, is_spread: bool, is_grouped: bool

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, Generic, Protocol
 
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
+from raftpay.client.attempts import DirectAttempt
 from raftpay.client.batchers import BatchedCall, CallResults, EventBatcher
 from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.outcomes import TRANSFER_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
@@ -52,6 +53,8 @@ class EventCreation(Generic[Event, ResultKind]):
         self.kind = kind
         # The ids of events that were sent without an answer, and so may have taken effect.
         self.in_doubt: Final = InDoubtIds()
+        # The attempts that blocking callers are making in their own threads. In a forked child they stay for ever.
+        self.direct_attempts: Final[set[DirectAttempt]] = set()
         self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
         self._batcher: EventBatcher | None = None
         self._spends_ids = True
@@ -64,17 +67,28 @@ class EventCreation(Generic[Event, ResultKind]):
         operation.name += REPEAT_SUFFIX
         self.kind, self._spends_ids = replace(self.kind, operation=operation), False
 
+    def encode(self, events: Sequence[Event]) -> list[EventBatch]:
+        return self._encode(self.kind, events)
+
     async def create(
-        self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
+        self,
+        events: Sequence[Event],
+        deadline_s: float | None,
+        *,
+        sent_before: bool = False,
+        first: DirectAttempt | None = None,
     ) -> Outcomes[ResultKind]:
-        """Send the events, and return an Outcome for each. `sent_before` is explained at `create_transfers`."""
+        """Send the events, and return an Outcome for each. `sent_before` is explained at `create_transfers`.
+
+        `first` is the attempt with which a blocking caller has begun this call.
+        """
         call: BatchedCall | None = None
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
-            batches = self._encode(self.kind, events)
+            batches = self.encode(events) if first is None else [first.batch]
             deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
             if len(batches) == 1:
-                call = batcher.send(batches[0], deadline_s)
+                call = batcher.send(batches[0], deadline_s) if first is None else batcher.adopt(first, deadline_s)
                 ends_s, answers = call.ends_s, [await batcher.finish(call)]
             else:
                 ends_s = asyncio.get_running_loop().time() + deadline_s
@@ -93,7 +107,7 @@ class EventCreation(Generic[Event, ResultKind]):
         call: BatchedCall | None = None
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
-            call = batcher.send(self._encode(self.kind, [event])[0], self._deadline_s)
+            call = batcher.send(self.encode([event])[0], self._deadline_s)
             ends_s, results = call.ends_s, await batcher.finish(call)
         except (NotCommitted, Rejected) as error:
             self.check_not_in_doubt(error, [event], sent_before=False)
@@ -104,9 +118,16 @@ class EventCreation(Generic[Event, ResultKind]):
             return Outcome(self.kind.results.members[number], results[0]), results
         return (await self._with_refusals(self._outcomes([results]), [event], ends_s))[0], results
 
-    async def _with_refusals(
-        self, outcomes: Outcomes[ResultKind], events: Sequence[Event], ends_s: float
-    ) -> Outcomes[ResultKind]:
+    def try_outcomes(self, results: CallResults, events: Sequence[Event]) -> Outcomes[ResultKind] | None:
+        """Return the outcomes of a direct attempt, or None if the reason for a refusal must be looked up first."""
+        outcomes = self._outcomes([results])
+        if not outcomes.are_ok:
+            if self._explain is not None and CreateTransferResult.ID_ALREADY_FAILED in outcomes.numbers:
+                return None
+            self._note_refusals(outcomes, events)
+        return outcomes
+
+    def _note_refusals(self, outcomes: Outcomes[ResultKind], events: Sequence[Event]) -> None:
         """Complete outcomes of which some are refusals, and forget the ids that are no longer in doubt."""
         outcomes._are_repeats = not self._spends_ids
         if self.kind.results.unknown_in(outcomes.numbers):
@@ -117,6 +138,11 @@ class EventCreation(Generic[Event, ResultKind]):
         elif self.in_doubt:
             refused = ((events[place], one.result) for place, one in outcomes.refused())
             self.in_doubt.settle(event.id for event, result in refused if _needs_new_id(event, result))
+
+    async def _with_refusals(
+        self, outcomes: Outcomes[ResultKind], events: Sequence[Event], ends_s: float
+    ) -> Outcomes[ResultKind]:
+        self._note_refusals(outcomes, events)
         if self._explain is not None:
             try:
                 await self._explain(outcomes, events, ends_s - asyncio.get_running_loop().time())
@@ -132,8 +158,11 @@ class EventCreation(Generic[Event, ResultKind]):
     def check_not_in_doubt(self, error: ClientError, events: Sequence[Event], *, sent_before: bool) -> None:
         """Raise OutcomeUnknown in place of `error` if an earlier attempt with the same ids may have taken effect."""
         ids = _ids(events)
+        # An attempt moves from its caller to the batcher, and then into doubt. Look in that order, to miss none.
+        unadopted = [one for one in self.direct_attempts.copy() if one.is_sent and one.on_reply is None]
+        is_direct = any(not set(one.batch.ids()).isdisjoint(ids) for one in unadopted)
         is_in_flight = self._batcher is not None and self._batcher.is_in_flight(ids)
-        if not (sent_before or is_in_flight or self.in_doubt.has_any(ids)):
+        if not (sent_before or is_direct or is_in_flight or self.in_doubt.has_any(ids)):
             return
         advice = "Correct it and send it" if isinstance(error, Rejected) else "Send it again"
         advice = error.args[1] if isinstance(error, BooksRestored) else f"{advice}, with the same ids"

@@ -184,6 +184,10 @@ class NodeDiscovery:
         self.followers: Final = FollowerReads(connections, router.rng)
         self._wants_followers = False
 
+    @property
+    def is_running(self) -> bool:
+        return self._asking is not None and not self._asking.done()
+
     def refresh(self, *, for_followers: bool = False) -> None:
         """Start refreshing the member list in the background, unless that was done within REFRESH_EVERY_S."""
         self._wants_followers |= for_followers

@@ -19,6 +19,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftpay.client.async_client import CLOSED, AsyncClient
+from raftpay.client.loan import Lender, Loan
 from raftpay.client.retries import SEND_AGAIN
 from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.wire.loop_thread import Join, new_loop, patched_by, real_lock, real_thread_id, start_thread
@@ -126,6 +127,16 @@ class LoopRunner:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping: asyncio.Future[None]
         self._is_closed = False
+        self._lender: Final = Lender()
+
+    def try_loan(self) -> Loan | None:
+        """Return the loan with which the caller may make an attempt in its own thread, if there is one."""
+        self._lender.is_wanted = True
+        loan = self._lender.loan
+        # Under gevent or eventlet, a wait for the socket would stop all greenlets.
+        if loan is None or self._inbox or _exiting or patched_by() or real_thread_id() == self._thread_id:
+            return None
+        return loan
 
     def run(self, call: ClientCall[T], deadline_s: float) -> T:
         """Run a call of the async client, and wait for its result or its error."""
@@ -139,7 +150,7 @@ class LoopRunner:
                 "the interpreter is shutting down: make the call earlier, at the latest in an atexit handler",
                 code="usage",
             )
-        job = _CrossThreadCall(call, self._client)
+        job = _CrossThreadCall(call, self._begin_call)
         try:
             self._submit(job)
             return job.wait(deadline_s + GRACE_S)
@@ -220,7 +231,21 @@ class LoopRunner:
                 call.cancel()
             await asyncio.gather(*late, return_exceptions=True)
 
+    def _begin_call(self, call: ClientCall[T]) -> asyncio.Task[T]:
+        task = asyncio.get_running_loop().create_task(call(self._client))
+        self._lender.call_began()
+        # This runs before the caller is woken, so that its next call finds the loan.
+        task.add_done_callback(self._end_call)
+        return task
+
+    def _end_call(self, _: object) -> None:
+        self._lender.call_ended(None if self._inbox or self._loop is None else self._client._session)
+
     def _take(self) -> None:
+        if self._inbox:
+            self._lender.recall(self._start_jobs)
+
+    def _start_jobs(self) -> None:
         while self._inbox and self._loop is not None:
             try:
                 job = self._inbox.popleft()
@@ -237,10 +262,12 @@ class LoopRunner:
 class _CrossThreadCall(Generic[T]):
     """Passes one call to the event loop and its result back, at half the cost of asyncio.run_coroutine_threadsafe."""
 
-    __slots__ = ("_call", "_client", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
+    __slots__ = ("_begin", "_call", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
 
-    def __init__(self, call: ClientCall[T], client: AsyncClient) -> None:
-        self._call, self._client, self._waiter = call, client, new_waiter()
+    def __init__(self, call: ClientCall[T], begin: Callable[[ClientCall[T]], asyncio.Task[T]]) -> None:
+        self._call = call
+        self._begin = begin
+        self._waiter = new_waiter()
         self._task: asyncio.Task[T] | None = None
         self._error: BaseException | None = None
         self._value: T
@@ -250,7 +277,7 @@ class _CrossThreadCall(Generic[T]):
         if self.is_abandoned:
             return
         try:
-            self._task = asyncio.get_running_loop().create_task(self._call(self._client))
+            self._task = self._begin(self._call)
         except TypeError as error:  # The caller's arguments do not match the method's signature.
             self.refuse(error)
         else:
@@ -266,14 +293,14 @@ class _CrossThreadCall(Generic[T]):
 
     def _end(self, task: asyncio.Task[T]) -> None:
         self._task = None
-        error = _unknown("the client was closed before the call ended") if task.cancelled() else task.exception()
+        error = unknown_outcome("the client was closed before the call ended") if task.cancelled() else task.exception()
         if error is None:
             self._value = task.result()
         self.refuse(error)
 
     def wait(self, timeout_s: float) -> T:
         if not self._waiter.wait(timeout_s) and not self.has_ended:
-            raise _unknown(f"the client's thread did not answer within {timeout_s:g} s")
+            raise unknown_outcome(f"the client's thread did not answer within {timeout_s:g} s")
         if self._error is None:
             return self._value
         try:
@@ -283,7 +310,7 @@ class _CrossThreadCall(Generic[T]):
             self._error = None
 
 
-def _unknown(problem: str) -> OutcomeUnknown:
+def unknown_outcome(problem: str) -> OutcomeUnknown:
     return OutcomeUnknown(problem, "It may have happened: send it again with the same ids")
 
 

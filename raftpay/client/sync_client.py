@@ -1,7 +1,8 @@
 """The blocking Client, which offers the methods of AsyncClient to programs without an event loop.
 
-It passes each call to an AsyncClient in a background thread (runner.py). Calls from several threads share requests, as
-calls from several tasks do. All routing and retry decisions are made by the AsyncClient.
+An AsyncClient in a background thread (runner.py) opens the connections, and makes all routing and retry decisions.
+While there is one caller at a time, ordinary calls run in that caller's thread (direct.py). All others go to the
+AsyncClient, where calls from several threads share requests, as calls from several tasks do.
 """
 
 import os
@@ -19,6 +20,7 @@ from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, Async
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.core import arguments_from_env
 from raftpay.client.creation import EventCreation
+from raftpay.client.direct import DirectCalls, result_of
 from raftpay.client.outcomes import Outcome
 from raftpay.client.reads import items_of
 from raftpay.client.reports import BalanceAggregator, first_page_query, later_pages
@@ -50,11 +52,13 @@ T = TypeVar("T")
 
 
 def _blocking(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], *, may_be_direct: bool = False
 ) -> Callable[Concatenate["Client", P], T]:
-    """Wrap a method of AsyncClient as a blocking method of Client."""
+    """Wrap a method of AsyncClient as a blocking method of Client. `may_be_direct` says that DirectCalls serves it."""
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
+        if may_be_direct:
+            return result_of(method(client._direct_calls(), *args, **options))
         deadline_s = cast(float | None, options.get("deadline_s"))
         wait_s = check_wait(cast(float, options.get("wait_s", 0.0)))
         return client._run(lambda inner: method(inner, *args, **options), deadline_s, wait_s)
@@ -64,7 +68,7 @@ def _blocking(
 
 
 def _writing(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], kind: type
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], kind: type, *, may_be_direct: bool = True
 ) -> Callable[Concatenate["Client", P], T]:
     """Wrap a method of AsyncClient that creates events of this kind as a blocking method.
 
@@ -74,19 +78,21 @@ def _writing(
     first = list(signature(method).parameters)[1]
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
-        given: Any = args[0] if args else options.get(first)
-        one = Transaction(given) if isinstance(given, str) else given  # Only an event's id is looked at.
-        events = given if isinstance(given, list | tuple) else [one]
-        creation = _creation_of(client._client, kind)
-        deadline_s = cast(float | None, options.get("deadline_s"))
         try:
+            if may_be_direct:
+                return result_of(method(client._direct_calls(), *args, **options))
+            deadline_s = cast(float | None, options.get("deadline_s"))
             return client._run(lambda inner: method(inner, *args, **options), deadline_s)
-        except (NotCommitted, Rejected) as error:
-            creation.check_not_in_doubt(error, events, sent_before=bool(options.get("sent_before")))
-            raise
-        except BaseException:
-            # The caller was interrupted (by Ctrl-C or gevent.Timeout, say), but the write may still take effect.
-            creation.mark_in_doubt(events)
+        except BaseException as error:
+            given: Any = args[0] if args else options.get(first)
+            one = Transaction(given) if isinstance(given, str) else given  # Only an event's id is looked at.
+            events = given if isinstance(given, list | tuple) else [one]
+            creation = _creation_of(client._client, kind)
+            if isinstance(error, NotCommitted | Rejected):
+                creation.check_not_in_doubt(error, events, sent_before=bool(options.get("sent_before")))
+            else:
+                # The caller was interrupted (by Ctrl-C or gevent.Timeout, say), but the write may still take effect.
+                creation.mark_in_doubt(events)
             raise
 
     _describe_as(call, method)
@@ -140,6 +146,7 @@ class Client:
         )
         # There is one runner per process id, because a forked child does not inherit threads.
         self._runners: Final[dict[int, LoopRunner]] = {}
+        self._direct: Final[dict[int, DirectCalls]] = {}
         self._is_closed = False
         weakref.finalize(self, _close_own, self._runners).atexit = False
 
@@ -170,8 +177,8 @@ class Client:
     void = _writing(AsyncClient.void, Transfer)
     refund = _writing(AsyncClient.refund, Transfer)
     create_transactions = _writing(AsyncClient.create_transactions, Transaction)
-    post_transaction = _writing(AsyncClient.post_transaction, Transaction)
-    void_transaction = _writing(AsyncClient.void_transaction, Transaction)
+    post_transaction = _writing(AsyncClient.post_transaction, Transaction, may_be_direct=False)
+    void_transaction = _writing(AsyncClient.void_transaction, Transaction, may_be_direct=False)
     close_account = _writing(AsyncClient.close_account, Transaction)
 
     # These call the methods above, which a subclass may override to see every write.
@@ -308,10 +315,10 @@ class Client:
     units = _blocking(AsyncClient.units)
     operate = _blocking(AsyncClient.operate)
     update_account = _blocking(AsyncClient.update_account)
-    lookup_transactions = _blocking(AsyncClient.lookup_transactions)
-    lookup_accounts = _blocking(AsyncClient.lookup_accounts)
-    lookup_transfers = _blocking(AsyncClient.lookup_transfers)
-    lookup_refusals = _blocking(AsyncClient.lookup_refusals)
+    lookup_transactions = _blocking(AsyncClient.lookup_transactions, may_be_direct=True)
+    lookup_accounts = _blocking(AsyncClient.lookup_accounts, may_be_direct=True)
+    lookup_transfers = _blocking(AsyncClient.lookup_transfers, may_be_direct=True)
+    lookup_refusals = _blocking(AsyncClient.lookup_refusals, may_be_direct=True)
     audit_subjects = _blocking(AsyncClient.audit_subjects)
     account_transfers = _blocking(AsyncClient.account_transfers)
     account_balances = _blocking(AsyncClient.account_balances)
@@ -345,12 +352,22 @@ class Client:
     add_access = _blocking(AsyncClient.add_access)
     remove_access = _blocking(AsyncClient.remove_access)
 
+    def _direct_calls(self) -> DirectCalls:
+        process = os.getpid()
+        if self._is_closed or process not in self._direct:
+            self._direct[process] = DirectCalls(self._client, self._open_runner())
+        return self._direct[process]
+
     def _run(self, call: ClientCall[T], deadline_s: float | None, wait_s: float = 0.0) -> T:
+        return self._open_runner().run(call, check_deadline(self._client._deadline(deadline_s)) + wait_s)
+
+    def _open_runner(self) -> LoopRunner:
+        """Return the runner of this process. Raises Rejected if the client is closed."""
         process = os.getpid()
         runner = self._runners.get(process) or self._runners.setdefault(process, LoopRunner(self._client))
         if self._is_closed:
             raise Rejected(CLOSED, code="usage")
-        return runner.run(call, check_deadline(self._client._deadline(deadline_s)) + wait_s)
+        return runner
 
 
 def _close_own(runners: dict[int, LoopRunner]) -> LoopRunner | None:

@@ -1,10 +1,10 @@
 """The methods of AsyncClient that write to the ledger: accounts, transfers, transactions and currency units."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from datetime import date
 from functools import partial
-from typing import Final, Unpack, cast
+from typing import Any, Final, Unpack, cast
 
 from raftpay import protocol as rows
 from raftpay.client.arguments import (
@@ -44,7 +44,7 @@ class WriteMethods(ClientCore):
 
         sent_before: as for create_transfers.
         """
-        return await self.account_creation.create(accounts, deadline_s, sent_before=sent_before)
+        return await self._create(self.account_creation, accounts, deadline_s, sent_before=sent_before)
 
     async def create_transfers(
         self,
@@ -66,12 +66,9 @@ class WriteMethods(ClientCore):
         wait_for_backup: pass True to return only when the results are in the backup target too, so that no failover
             can lose them. The deadline includes that wait. See the method `wait_for_backup`.
         """
-        create = (
-            partial(self._create_backed_up, self.transfer_creation)
-            if wait_for_backup
-            else self.transfer_creation.create
+        return await self._create(
+            self.transfer_creation, transfers, deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
         )
-        return await create(transfers, deadline_s, sent_before=sent_before)
 
     async def create_account(
         self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
@@ -177,9 +174,10 @@ class WriteMethods(ClientCore):
     ) -> Outcome[CreateAccountResult | CreateTransferResult]:
         """Send one account, transfer or transaction, such as one that `from_json` has read from your outbox."""
         if isinstance(request, Account):
-            creation = self.account_creation
-            create = partial(self._create_backed_up, creation) if wait_for_backup else creation.create
-            return (await create([request], deadline_s, sent_before=sent_before))[0]
+            outcomes = await self._create(
+                self.account_creation, [request], deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
+            )
+            return outcomes[0]
         if isinstance(request, Transaction):
             return await self.create_transaction(
                 request, deadline_s=deadline_s, sent_before=sent_before, wait_for_backup=wait_for_backup
@@ -200,9 +198,14 @@ class WriteMethods(ClientCore):
 
         sent_before, wait_for_backup: as for create_transfers.
         """
-        creation = self.transaction_creation
-        create = partial(self._create_backed_up, creation) if wait_for_backup else creation.create
-        return cast(TransactionOutcomes, await create(transactions, deadline_s, sent_before=sent_before))
+        outcomes = await self._create(
+            self.transaction_creation,
+            transactions,
+            deadline_s,
+            sent_before=sent_before,
+            wait_for_backup=wait_for_backup,
+        )
+        return cast(TransactionOutcomes, outcomes)
 
     async def create_transaction(
         self,
@@ -235,6 +238,19 @@ class WriteMethods(ClientCore):
                 "Correct that first, then send the same request again" if rejection else "Send the same request again",
                 rejection=rejection,
             ) from cause
+
+    def _create(
+        self,
+        creation: EventCreation[Event, ResultKind],
+        events: Sequence[Event],
+        deadline_s: float | None,
+        *,
+        sent_before: bool,
+        wait_for_backup: bool = False,
+    ) -> Coroutine[Any, Any, Outcomes[ResultKind]]:
+        if wait_for_backup:
+            return self._create_backed_up(creation, events, deadline_s, sent_before=sent_before)
+        return creation.create(events, deadline_s, sent_before=sent_before)
 
     async def _create_backed_up(
         self,

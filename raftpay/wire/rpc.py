@@ -245,6 +245,15 @@ def _decode_message(data: bytes) -> RpcMessage:
         raise ProtocolError(f"a message is neither a request nor a response: {error}") from error
 
 
+def try_decode_response(data: bytes) -> RpcResponse | None:
+    """Return the response if `data` is exactly one. Anything else is for an RpcDecoder to judge."""
+    try:
+        message = _MESSAGE_DECODER.decode(data)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
+    return message if type(message) is RpcResponse else None
+
+
 def encode_request(message_id: int, method: str, params: Params) -> bytes:
     return _ENCODER.encode((0, message_id, method, params))
 

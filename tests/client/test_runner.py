@@ -23,8 +23,8 @@ from raftpay import AsyncClient, Client, NotCommitted, OutcomeUnknown, Rejected,
 from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.client import ids, runner
 from raftpay.protocol import EpochInfo
+from tests.client.background import background, transfer
 from tests.client.peer import peers, stay_silent
-from tests.client.test_sync_client import background, transfer
 
 LIMIT_S = 120.0
 # Python warns of every fork of a process with threads.
@@ -140,7 +140,7 @@ def test_a_call_ends_though_the_thread_is_stuck(monkeypatch: pytest.MonkeyPatch)
         assert is_stuck.wait(LIMIT_S)
 
         with pytest.raises(OutcomeUnknown, match="did not answer within"):
-            client.create_transfer(transfer("t2"), deadline_s=0.05)
+            client.create_transfer(transfer("t2"), deadline_s=0.05, wait_for_backup=True)
         is_free.set()
 
         assert client.create_transfer(transfer("t3"))

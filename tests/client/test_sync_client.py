@@ -1,14 +1,11 @@
 """The blocking client: the same methods, from any thread, with a thread of its own that comes late and goes cleanly."""
 
-import asyncio
 import inspect
 import signal
-import ssl
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import pytest
 
@@ -22,59 +19,10 @@ from raftpay import (
     Rejected,
     Transfer,
 )
-from tests.client.peer import Peer, answer_with, hang_up_after, peers, stay_silent
+from tests.client.background import background, client_threads, transfer
+from tests.client.peer import answer_with, hang_up_after, stay_silent
 
 LIMIT_S = 20.0
-
-
-class Background:
-    """A scripted node on a loop of its own, so that the test's thread may block."""
-
-    def __init__(self, node: Peer, loop: asyncio.AbstractEventLoop) -> None:
-        self.node = node
-        self._loop = loop
-
-    def wait_for_requests(self, count: int) -> None:
-        asyncio.run_coroutine_threadsafe(self.node.wait_for_requests(count), self._loop).result(LIMIT_S)
-
-    def do(self, action: Callable[[], object]) -> None:
-        async def acting() -> None:
-            action()
-
-        asyncio.run_coroutine_threadsafe(acting(), self._loop).result(LIMIT_S)
-
-
-@contextmanager
-def background(tls: ssl.SSLContext | None = None) -> Iterator[Background]:
-    started: list[Background] = []
-    is_ready = threading.Event()
-    ends: list[Callable[[], object]] = []
-
-    async def serve() -> None:
-        loop = asyncio.get_running_loop()
-        over = asyncio.Event()
-        async with peers(tls=tls) as (node,):
-            started.append(Background(node, loop))
-            ends.append(lambda: loop.call_soon_threadsafe(over.set))
-            is_ready.set()
-            await over.wait()
-
-    thread = threading.Thread(target=lambda: asyncio.run(serve()))
-    thread.start()
-    assert is_ready.wait(LIMIT_S)
-    try:
-        yield started[0]
-    finally:
-        ends[0]()
-        thread.join(LIMIT_S)
-
-
-def client_threads() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == "raftpay-client"]
-
-
-def transfer(id_: str) -> Transfer:
-    return Transfer(id_, "a", "b", 100)
 
 
 def test_a_call_blocks_until_its_results_are_there() -> None:
