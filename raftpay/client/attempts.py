@@ -13,7 +13,7 @@ from msgspec import Struct
 from raftpay.client.arguments import EventBatch
 from raftpay.client.connection import Connection, ConnectionPool, OnReply, ReplyOrError, TokenRefusedError
 from raftpay.client.live_ledger import COPY_SKIP_REASON
-from raftpay.client.retries import Decision, GiveUp, Retry, RetryState
+from raftpay.client.retries import Decision, Destination, GiveUp, Retry, RetryState
 from raftpay.client.routing import Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
@@ -152,7 +152,8 @@ async def _attempt(
         is_copy = not retry_state.is_pinned and connections.known.is_foreign_copy(connection.epoch)
         if is_copy and not await connections.try_adopt_copy(connection):
             return retry_state.skip_node(COPY_SKIP_REASON)
-        if not (retry_state.is_pinned or retry_state.is_local or retry_state.method in _OPENING):
+        is_local = retry_state.destination is Destination.ANY_CLUSTER
+        if not (retry_state.is_pinned or is_local or retry_state.method in _OPENING):
             why = await connections.skip_reason(connection, any_would_answer=retry_state.method in _OF_ANY_CLUSTER)
             if why:
                 return retry_state.skip_node(why)

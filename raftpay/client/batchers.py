@@ -32,7 +32,7 @@ from raftpay.client.attempts import DirectAttempt, Sent, send_with_retries, try_
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.deadlines import DeadlineTimer
 from raftpay.client.in_doubt import InDoubtIds
-from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, RetryState
+from raftpay.client.retries import ASK_AGAIN, SEND_AGAIN, Destination, RetryState
 from raftpay.client.routing import Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
@@ -156,7 +156,7 @@ class Batcher(ABC, Generic[ResultsT]):
     _size_bytes_max = EVENTS_BYTES_MAX
     # A call with at least this many events gets its own request.
     _alone_count = inf
-    _wants_leader, _is_local = True, False
+    _destination = Destination.LEADER
     # The advice that ends the error message of a call that was never sent.
     _advice = SEND_AGAIN
 
@@ -331,8 +331,7 @@ class Batcher(ABC, Generic[ResultsT]):
         self._attempt(shared, self._connections.ready(shared.retry_state.address), self._params(shared.joined()))
 
     def _share(self, calls: list[BatchedCall]) -> SharedRequest:
-        retry_state = RetryState(self._method, self._operation.kind, self._router, wants_leader=self._wants_leader)
-        retry_state.is_local = self._is_local
+        retry_state = RetryState(self._method, self._operation.kind, self._router, self._destination)
         shared = SharedRequest(calls, retry_state, len(calls))
         self._in_flight[shared] = None
         for call in calls:
@@ -553,7 +552,8 @@ class LookupBatcher(Batcher[list[Any]]):
         self, operation: Operation[LookupRequest, Any], connections: ConnectionPool, router: Router, read: Read
     ) -> None:
         super().__init__(operation, connections, router, InDoubtIds())
-        self._read, self._wants_leader, self._is_local = read, read == "linearizable", read == "local"
+        self._read = read
+        self._destination = Destination.of_read(read)
 
     def _params(self, joined: bytes) -> Sequence[object]:
         return Raw(joined), self._read

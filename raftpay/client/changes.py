@@ -19,7 +19,7 @@ from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.connection import ConnectionPool
 from raftpay.client.read_routing import NodeDiscovery
-from raftpay.client.retries import RetryState
+from raftpay.client.retries import Destination, RetryState
 from raftpay.client.routing import Router
 from raftpay.errors import ClientError, ConfigError, ProtocolError
 from raftpay.ledger import Change, ChangePage
@@ -130,10 +130,9 @@ class ChangeStreamReader:
     ) -> ChangePage | ClientError:
         if request.wait_s and request.after == self._end[0]:
             await asyncio.sleep(min(request.wait_s, self._end[1] - self._loop.time()))
-        retry_state = RetryState(
-            Operations.changes.name, RetryKind.QUERY, self._router, wants_leader=False, pinned=address
-        )
-        retry_state.is_local, retry_state.faster_method = request.read == "local", Operations.packed_changes.name
+        destination = Destination.ANY_CLUSTER if request.read == "local" else Destination.ANY_NODE
+        retry_state = RetryState(Operations.changes.name, RetryKind.QUERY, self._router, destination, pinned=address)
+        retry_state.faster_method = Operations.packed_changes.name
         retry_state.address = first = address or self._choose() or retry_state.address
         end_s = self._loop.time() + request.wait_s
 

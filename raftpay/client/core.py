@@ -35,7 +35,7 @@ from raftpay.client.in_doubt import InDoubtIds
 from raftpay.client.leader_probe import LeaderProbe
 from raftpay.client.live_ledger import KnownLedger
 from raftpay.client.read_routing import DEADLINE_S_MIN, NodeDiscovery
-from raftpay.client.retries import RetryState
+from raftpay.client.retries import Destination, RetryState
 from raftpay.client.routing import Router
 from raftpay.client.transactions import TransactionCreation
 from raftpay.environment import check_default_certificate, default_config_path, path_in_variable
@@ -371,10 +371,11 @@ class ClientCore:
         wants_leader = isinstance(operation, Write) or (isinstance(request, ReadRequest) and read == "linearizable")
         if not wants_leader and address is None:
             session.discovery.refresh()
+        anywhere = Destination.ANY_CLUSTER if read == "local" else Destination.ANY_NODE
+        destination = Destination.LEADER if wants_leader else anywhere
         retry_state = RetryState(
-            operation.name, operation.kind, self._router, wants_leader=wants_leader, pinned=check_address(address)
+            operation.name, operation.kind, self._router, destination, pinned=check_address(address)
         )
-        retry_state.is_local = read == "local"
         retry_state.faster_method, decoder = variant or ("", operation.reply_decoder)
         # A user who gives a single address wants exactly that node or proxy, so do not try followers.
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN

@@ -18,7 +18,7 @@ from typing import Final
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
 from raftpay.client.deadlines import DeadlineTimer
-from raftpay.client.retries import RetryState, is_final
+from raftpay.client.retries import Destination, RetryState, is_final
 from raftpay.client.routing import Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
@@ -196,7 +196,7 @@ class NodeDiscovery:
             self._asking = self._loop.create_task(self._ask())
 
     async def _ask(self) -> None:
-        retry_state = RetryState(Operations.members.name, RetryKind.QUERY, self._router, wants_leader=False)
+        retry_state = RetryState(Operations.members.name, RetryKind.QUERY, self._router, Destination.ANY_NODE)
         # If the refresh fails, keep using what is already known until the next refresh.
         with contextlib.suppress(ClientError, ProtocolError, TimeoutError):
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):

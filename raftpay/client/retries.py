@@ -13,14 +13,14 @@ its decisions. The rules are:
 """
 
 import re
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final
 
 from msgspec import Struct
 
 from raftpay.client.routing import Router
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.protocol import OPERATIONS, RetryKind, Welcome
+from raftpay.protocol import OPERATIONS, Read, RetryKind, Welcome
 from raftpay.protocol.recovery import ANNOUNCED_METHODS
 from raftpay.wire.rpc import LACKS_HISTORY, RpcError, with_reason_and_field
 
@@ -48,6 +48,62 @@ FOLLOW_PAUSES_MAX: Final = 8
 # The first and the longest pause before retrying a node that is overloaded or lacks history.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
+
+
+class Destination(Enum):
+    """Which nodes may answer a request."""
+
+    # Writes and linearizable reads.
+    LEADER = 1
+    # Any node of the live ledger.
+    ANY_NODE = 2
+    # A local read, which even a standby may answer.
+    ANY_CLUSTER = 3
+
+    @classmethod
+    def of_read(cls, read: Read) -> "Destination":
+        return cls.LEADER if read == "linearizable" else cls.ANY_CLUSTER if read == "local" else cls.ANY_NODE
+
+
+class _Effect(IntEnum):
+    """What a request's attempts may have done so far."""
+
+    # Nothing was sent, or every attempt was refused.
+    NONE = 1
+    # Only the attempt that awaits its response can have an effect.
+    OPEN = 2
+    # An attempt has succeeded, got no response, or got one that leaves its outcome unknown.
+    POSSIBLE = 3
+    # The same, and the latest attempt was refused.
+    EARLIER = 4
+
+
+# Any other end of an attempt leads to POSSIBLE. No way leads back from there to NONE or OPEN.
+_AFTER_SENDING: Final = {
+    _Effect.NONE: _Effect.OPEN,
+    # Only a query is sent while an attempt is open, when its follower was given up.
+    _Effect.OPEN: _Effect.POSSIBLE,
+    _Effect.POSSIBLE: _Effect.POSSIBLE,
+    _Effect.EARLIER: _Effect.POSSIBLE,
+}
+_AFTER_REFUSAL: Final = {
+    _Effect.NONE: _Effect.NONE,
+    _Effect.OPEN: _Effect.NONE,
+    _Effect.POSSIBLE: _Effect.EARLIER,
+    _Effect.EARLIER: _Effect.EARLIER,
+}
+
+
+class _Phase(Enum):
+    """Where a request is in its rounds over the nodes."""
+
+    ASKING = 1
+    # Still asking, and a node has refused in this round because it lacks history.
+    LACKING_HISTORY = 2
+    # Every node was tried without success, and the request pauses.
+    BETWEEN_ROUNDS = 3
+    # A node has rejected the request as invalid, which ends it.
+    REJECTED = 4
 
 
 class _NextStep(Enum):
@@ -97,21 +153,15 @@ class RetryState:
 
     # For a long poll, how long the node may delay its response on purpose.
     wait_s = 0.0
-    # Whether this is a local read, which any cluster may answer, even a standby.
-    is_local = False
     # `faster_method` is sent instead of `method` to nodes that support it. `chosen_method` is the one last sent.
     faster_method = chosen_method = ""
-    # Whether a node has rejected the request as invalid. A batcher then resends the request's calls one by one.
-    is_rejected = False
+    _effect = _Effect.NONE
+    _phase = _Phase.ASKING
     # The addresses that were tried in the current round.
     _tried: frozenset[str] = frozenset()
     # Whether any node has shown that it supports this request, by refusing it for some other reason.
     _is_known = False
     _pauses = 0
-    # Whether a node has refused the request in the current round because it lacks history.
-    _lacks_history = False
-    # True while the request pauses because it has tried every node without success.
-    is_between_rounds = False
     # The most recent failure, which is quoted in the final error message.
     _problem = ""
     _skip_reason = ""
@@ -121,29 +171,42 @@ class RetryState:
     _unreachable: frozenset[str] = frozenset()
 
     def __init__(
-        self, method: str, kind: RetryKind, router: Router, *, wants_leader: bool, pinned: str | None = None
+        self, method: str, kind: RetryKind, router: Router, destination: Destination, *, pinned: str | None = None
     ) -> None:
-        self.is_pinned: Final = pinned is not None
         self.method: Final = method
         self._kind = kind
         self.router: Final = router
-        self._wants_leader = wants_leader
+        self.destination: Final = destination
         self._pinned = pinned
-        self._is_tried_once = pinned is not None or not router.retries
         # The address of the current or the next attempt.
-        self.address: str = pinned or (wants_leader and router.leader) or self._any_address()
-        # Whether an attempt has been sent and is waiting for its response.
-        self._is_open = False
-        # Whether any attempt has succeeded, got no response, or got a response that leaves its outcome unknown.
-        self._is_uncertain = False
-        # Whether the latest reply said that its attempt had no effect.
-        self._was_refused = False
+        self.address: str = pinned or (self._wants_leader and router.leader) or self._any_address()
         self._attempts = 0
 
     @property
     def may_have_happened(self) -> bool:
         """Whether any attempt of this write has taken effect, may have, or still may. Always False for a query."""
-        return self._kind is not RetryKind.QUERY and (self._is_open or self._is_uncertain)
+        return self._kind is not RetryKind.QUERY and self._effect is not _Effect.NONE
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the request was invalid. A batcher then resends its calls one by one."""
+        return self._phase is _Phase.REJECTED
+
+    @property
+    def is_between_rounds(self) -> bool:
+        return self._phase is _Phase.BETWEEN_ROUNDS
+
+    @property
+    def is_pinned(self) -> bool:
+        return self._pinned is not None
+
+    @property
+    def _is_tried_once(self) -> bool:
+        return self.is_pinned or not self.router.retries
+
+    @property
+    def _wants_leader(self) -> bool:
+        return self.destination is Destination.LEADER
 
     @property
     def has_choice(self) -> bool:
@@ -159,7 +222,7 @@ class RetryState:
 
     def mark_in_doubt(self) -> None:
         """Record that the same write was sent by an earlier call, which may have taken effect."""
-        self._is_uncertain = True
+        self._effect = _Effect.POSSIBLE
 
     def begin(self) -> None:
         """Register the request with the router before its attempts. Call `end` after the last attempt."""
@@ -167,11 +230,11 @@ class RetryState:
             self.router.pinned[self] = self._pinned
 
     def sent(self) -> None:
-        self._is_open, self._was_refused = True, False
+        self._effect = _AFTER_SENDING[self._effect]
         self._attempts += 1
 
     def succeeded(self) -> None:
-        self._is_open, self._is_uncertain = False, True
+        self._effect = _Effect.POSSIBLE
         if self._wants_leader and self._pinned is None:
             self.router.found_leader(self.address)
 
@@ -192,8 +255,7 @@ class RetryState:
 
     def lost(self, why: str) -> Decision:
         """Record that an attempt was sent but got no valid response, and decide what to do next."""
-        self._is_open = False
-        self._is_uncertain = True
+        self._effect = _Effect.POSSIBLE
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
         if self._is_tried_once or self._kind is RetryKind.NOT_IDEMPOTENT:
@@ -203,9 +265,7 @@ class RetryState:
     def refused(self, error: RpcError) -> Decision:
         """Record that the node replied with an error, and decide what to do next."""
         is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
-        self._is_open = False
-        self._is_uncertain = self._is_uncertain or is_uncertain
-        self._was_refused = not is_uncertain
+        self._effect = _Effect.POSSIBLE if is_uncertain else _AFTER_REFUSAL[self._effect]
         message = _reword_for_attempt(error.message)
         self._unreachable -= {self.address}
         if error.code != "not_leader" or self._refusal[0] in ("", self.address, *self._unreachable):
@@ -223,7 +283,8 @@ class RetryState:
             return self._elsewhere()
         if then is _NextStep.NEVER:
             text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
-            self.is_rejected = not is_restored
+            if not is_restored:
+                self._phase = _Phase.REJECTED
             rejection = (
                 BooksRestored(text, RESTORED_ADVICE)
                 if is_restored
@@ -238,7 +299,8 @@ class RetryState:
             return self._give_up()
         if then is _NextStep.SAME_AGAIN:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX), awaits_history=error.reason == LACKS_HISTORY)
-        self._lacks_history |= error.reason == LACKS_HISTORY
+        if error.reason == LACKS_HISTORY:
+            self._phase = _Phase.LACKING_HISTORY
         return self._elsewhere()
 
     def _rejection(self, text: str, error: RpcError) -> Rejected:
@@ -259,12 +321,12 @@ class RetryState:
         `error` is None if the connection was lost. The failure never ends the retries, because its cause may be the
         previous request, or a node that is too old for pipelining.
         """
-        self._is_open = False
-        self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
+        is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
+        self._effect = _Effect.POSSIBLE if is_uncertain else _AFTER_REFUSAL[self._effect]
 
     def not_understood(self, why: str) -> ClientError:
         """Return the error for a successful response that the client cannot decode. A retry would not help."""
-        self._is_uncertain = True
+        self._effect = _Effect.POSSIBLE
         self._problem = f"{self.address}: {why}"
         return self._give_up().error
 
@@ -297,7 +359,7 @@ class RetryState:
                 SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.NOT_IDEMPOTENT else SEND_AGAIN
             )
             return GiveUp(NotCommitted(found, advice))
-        which = "But an earlier attempt" if self._was_refused else "It"
+        which = "But an earlier attempt" if self._effect is _Effect.EARLIER else "It"
         if self._kind is RetryKind.NOT_IDEMPOTENT:
             where = OPERATIONS[self.method].look_at
             look = f"{which} may have happened, or may still: look at {where} before you send it again"
@@ -312,11 +374,11 @@ class RetryState:
             return Retry(0.0)
         self._tried = frozenset()
         self.address = self._any_address()
-        if self._lacks_history:
-            self._lacks_history = False
+        if self._phase is _Phase.LACKING_HISTORY:
+            self._phase = _Phase.ASKING
             self.router.stop_seeking(self)
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX), awaits_history=True)
-        self.is_between_rounds = True
+        self._phase = _Phase.BETWEEN_ROUNDS
         longest_s = SEARCH_PAUSE_S_MAX if self._pauses < ELECTION_PAUSES else OUTAGE_PAUSE_S_MAX
         pause_s = self._pause(SEARCH_PAUSE_S, longest_s)
         if self._wants_leader and self.router.first_seeker(self) is not self:
@@ -333,7 +395,7 @@ class RetryState:
 
     def resume(self) -> None:
         """End the pause between rounds, and go to the leader next if it has been found meanwhile."""
-        self.is_between_rounds = False
+        self._phase = _Phase.ASKING
         self.address = self.router.leader or self.address
 
     def end(self) -> None:

@@ -19,8 +19,9 @@ ADDRESSES_MAX: Final = 16
 class RoutedRequest(Protocol):
     """What a router and the other requests see of a request in progress."""
 
-    # Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet.
-    is_between_rounds: bool
+    @property
+    def is_between_rounds(self) -> bool:
+        """Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet."""
 
 
 class Router:

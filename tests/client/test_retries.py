@@ -3,7 +3,7 @@
 from random import Random
 
 from raftpay.client import retries
-from raftpay.client.retries import Retry, RetryState
+from raftpay.client.retries import Destination, Retry, RetryState
 from raftpay.client.routing import Router
 from raftpay.protocol import RetryKind
 from raftpay.wire.rpc import RpcError
@@ -19,7 +19,7 @@ def round_in_vain(retry_state: RetryState) -> float:
 
 def two_seekers() -> list[RetryState]:
     router = Router(["127.0.0.1:7201"], Random(1))
-    retry_states = [RetryState("create_transfers", RetryKind.IDEMPOTENT, router, wants_leader=True) for _ in range(2)]
+    retry_states = [RetryState("create_transfers", RetryKind.IDEMPOTENT, router, Destination.LEADER) for _ in range(2)]
     for retry_state in retry_states:
         round_in_vain(retry_state)
     return retry_states
@@ -65,7 +65,7 @@ def test_pauses_are_short_for_as_long_as_an_election_takes_and_longer_in_an_outa
 
 def test_an_error_quotes_the_living_node_and_counts_the_dead_ones() -> None:
     addresses = [f"127.0.0.1:{port}" for port in (7201, 7202, 7203)]
-    retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, Router(addresses, Random(1)), wants_leader=True)
+    retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, Router(addresses, Random(1)), Destination.LEADER)
     retry_state.refused(RpcError("unavailable", "n3 knows no leader that is ready"))
     retry_state.unreachable("Connection refused")
     retry_state.unreachable("Connection refused")
@@ -78,7 +78,7 @@ def test_an_error_quotes_the_living_node_and_counts_the_dead_ones() -> None:
 
 def test_a_rejection_after_a_lost_attempt_says_that_retrying_will_not_help() -> None:
     router = Router(["127.0.0.1:7201"], Random(1))
-    retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, router, wants_leader=True)
+    retry_state = RetryState("create_transfers", RetryKind.IDEMPOTENT, router, Destination.LEADER)
     retry_state.lost("the node closed the connection")
 
     error = retry_state.refused(RpcError("forbidden", "its access was revoked", reason="token")).error
