@@ -37,11 +37,13 @@ LINEARIZABLE: Final = "the history of calls is linearizable"
 # Each call counts as one of these kinds. The keys are in report.json.
 CALL_KINDS: Final = {
     "python_payments": "payments from Python",
+    "worker_payments": "from blocking workers",
     "http_payments": "over HTTP",
     "resent_payments": "answered after an unknown outcome",
     "unknown_payments": "left unknown",
     "failed_payments": "failed",
     "python_reads": "reads from Python",
+    "worker_reads": "from blocking workers",
     "http_reads": "over HTTP",
     "follower_reads": "from a follower",
 }

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 import aiohttp
@@ -27,8 +28,10 @@ from raftpay import (
     AccountFlag,
     AccountQuery,
     AsyncClient,
+    Client,
     CreateTransferResult,
     NotCommitted,
+    Outcome,
     OutcomeUnknown,
     Transfer,
 )
@@ -39,6 +42,7 @@ WALLET: Final = Account("callers:wallet", "EUR", flags=AccountFlag.DEBITS_MUST_N
 # The deadline of a call is shorter than most faults, so that they leave outcomes unknown.
 DEADLINE_S: Final = 0.5
 _CALLERS: Final = 6
+_WORKERS: Final = 3
 _PAUSE_S_MAX: Final = 0.2
 # This share of the Python payments gets about as much time as a healthy cluster needs for one, or less.
 _HASTY_SHARE: Final = 0.1
@@ -46,7 +50,11 @@ _HASTY_DEADLINES_S: Final = (0.0001, 0.003)
 # More than half of the payments drain the wallet, so that some are always declined.
 _DRAINING_SHARE: Final = 0.55
 
-Route = Literal["python", "http", "follower"]
+# "worker" is a blocking Client with one caller, whose calls run in that caller's thread.
+Route = Literal["python", "worker", "http", "follower"]
+
+# Calls `create_transfer` of some client.
+_Create = Callable[..., Awaitable["Outcome[CreateTransferResult]"]]
 
 
 class Told(Enum):
@@ -114,28 +122,39 @@ class _Callers:
         """Pay and read in turn. A read right after an answer is the most likely to be stale."""
         reads = (self._look_up, self._read_history, self._read_over_http, self._read_one_node, self._read_one_node)
         while not stopped.is_set():
-            await self._pay(self._rng.choice(("python", "http")))
+            await self._pay(self._rng.choice(("python", "http")), self._client.create_transfer)
             await self._read(self._rng.choice(reads))
             await asyncio.sleep(self._rng.uniform(0, _PAUSE_S_MAX))
 
-    async def _pay(self, route: Route) -> None:
+    async def work_until(self, stopped: asyncio.Event) -> None:
+        """Do the same with a blocking client of this caller's own."""
+        with Client(self._addresses) as client:
+            while not stopped.is_set():
+                await self._pay("worker", lambda one, **how: asyncio.to_thread(client.create_transfer, one, **how))
+                await self._read(partial(asyncio.to_thread, _look_up_blocking, client))
+                await asyncio.sleep(self._rng.uniform(0, _PAUSE_S_MAX))
+
+    async def _pay(self, route: Route, create: _Create) -> None:
         """Make one payment. After an unknown outcome, toss a coin to send it again or to leave it at that."""
         amount = self._rng.randint(1, 100) * (-1 if self._rng.random() < _DRAINING_SHARE else 1)
         transfer = wallet_transfer(next(self._ids), amount)
         began_ns = time.monotonic_ns()
         is_resent = False
         while True:
-            answer = await (self._create(transfer) if route == "python" else self._put(transfer, is_resent=is_resent))
+            if route == "http":
+                answer = await self._put(transfer, is_resent=is_resent)
+            else:
+                answer = await self._create(create, transfer)
             if answer.told is not Told.UNKNOWN or self._rng.random() < 0.5:
                 break
             is_resent = True
         _print(PaymentCall(route, began_ns, time.monotonic_ns(), transfer.id, amount, answer, is_resent))
 
-    async def _create(self, transfer: Transfer) -> CallAnswer:
+    async def _create(self, create: _Create, transfer: Transfer) -> CallAnswer:
         is_hasty = self._rng.random() < _HASTY_SHARE
         deadline_s = self._rng.uniform(*_HASTY_DEADLINES_S) if is_hasty else DEADLINE_S
         try:
-            outcome = await self._client.create_transfer(transfer, deadline_s=deadline_s)
+            outcome = await create(transfer, deadline_s=deadline_s)
         except NotCommitted:
             return CallAnswer(Told.FAILED)
         except OutcomeUnknown:
@@ -194,6 +213,12 @@ class _Callers:
         return _Totals("http", int(document["debits_posted"]), int(document["credits_posted"]))
 
 
+def _look_up_blocking(client: Client) -> _Totals:
+    (wallet,) = client.lookup_accounts([WALLET.id], deadline_s=DEADLINE_S)
+    assert wallet is not None, "the leader does not know the wallet"
+    return _Totals("worker", wallet.debits_posted, wallet.credits_posted)
+
+
 def _print(call: PaymentCall | ReadCall) -> None:
     sys.stdout.buffer.write(msgspec.json.encode(call) + b"\n")
     sys.stdout.buffer.flush()
@@ -211,7 +236,10 @@ async def _main(name: str, gateway_url: str, *addresses: str) -> None:
     loop.add_reader(sys.stdin, stop)
     async with AsyncClient(addresses) as client, aiohttp.ClientSession(gateway_url) as http:
         callers = _Callers(name, client, http, addresses)
-        await asyncio.gather(*(callers.call_until(stopped) for _ in range(_CALLERS)))
+        await asyncio.gather(
+            *(callers.call_until(stopped) for _ in range(_CALLERS)),
+            *(callers.work_until(stopped) for _ in range(_WORKERS)),
+        )
 
 
 if __name__ == "__main__":
