@@ -69,7 +69,9 @@ LIBRARY_USERS = {
     "crc32c": {"storage", "wire", "history", "raftpay_lab"},
     "duckdb": {"history", "analytics", "raftpay_lab"},  # A drill reads an export as its users do.
     "numpy": {"history", "analytics", "raftpay_lab"},
-    "aiohttp": {"gateway", "relay", "raftpay_lab"},  # A benchmark sends requests to a gateway.
+    "httptools": {"gateway"},
+    "multidict": {"gateway"},
+    "aiohttp": {"relay", "raftpay_lab"},  # A benchmark sends requests to a gateway.
     "nats": {"relay"},
 }
 # The ledger must be deterministic, so it may not wait, read a clock or draw random numbers.

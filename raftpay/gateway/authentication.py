@@ -24,22 +24,24 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import Final
 from weakref import WeakValueDictionary
 
-from aiohttp import HttpVersion10, hdrs
+from multidict import istr
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError, Rejected
 from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import ProblemError, problem
+from raftpay.gateway.request_reader import HOST
 from raftpay.gateway.routes import header_names
 from raftpay.log import log_line
 
+_AUTHORIZATION: Final = istr("Authorization")
 _BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
 
 
 def token_of(request: HttpRequest) -> str:
-    return _token_in(request.headers.get(hdrs.AUTHORIZATION, ""))
+    return _token_in(request.headers.get(_AUTHORIZATION, ""))
 
 
 @lru_cache(maxsize=256)
@@ -59,14 +61,14 @@ def _is_local(host: str) -> bool:
 
 def _check_local(request: HttpRequest) -> None:
     headers = request.headers
-    host = headers.get(hdrs.HOST, "localhost").lower()
+    host = headers.get(HOST, "localhost").lower()
     if not _is_local(host):
         raise problem(
             "foreign_page",
             f"found Host {host[:80]!r}, expected localhost or a loopback address: this cluster has no TLS and no "
             "tokens, so it serves only programs on this machine",
         )
-    origin = headers.get(hdrs.ORIGIN)
+    origin = headers.get("Origin")
     is_foreign = origin is not None and origin.lower() != f"{request.connection.scheme}://{host}"
     # Browsers fetch images and scripts without an Origin, so check Sec-Fetch-Site too. Following a link is harmless.
     is_embedded = headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
@@ -78,15 +80,15 @@ Network = IPv4Network | IPv6Network
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _PROXY_HEADERS: Final = header_names(
-    hdrs.X_FORWARDED_FOR,
-    hdrs.X_FORWARDED_HOST,
-    hdrs.X_FORWARDED_PROTO,
-    hdrs.FORWARDED,
-    hdrs.VIA,
+    "X-Forwarded-For",
+    "X-Forwarded-Host",
+    "X-Forwarded-Proto",
+    "Forwarded",
+    "Via",
     "X-Real-IP",
 )
 # A request that has none of these headers shows no sign of a proxy or a browser.
-_SIGNS: Final = (*_PROXY_HEADERS, *header_names(hdrs.ORIGIN, "Sec-Fetch-Site"))
+_SIGNS: Final = (*_PROXY_HEADERS, *header_names("Origin", "Sec-Fetch-Site"))
 _WITH_PORT: Final = re.compile(r"\[(.*)\](?::[0-9]+)?|([0-9.]+):[0-9]+")
 _HOPS_MAX: Final = 16
 _WARN_EVERY_S: Final = 60.0
@@ -129,14 +131,14 @@ class LocalGuard:
     def check(self, request: HttpRequest) -> None:
         """Raise ProblemError if the request may come from a foreign page."""
         headers = request.headers
-        has_signs = request.version == HttpVersion10 or not headers.keys().isdisjoint(_SIGNS)
-        if has_signs or not _is_local(headers.get(hdrs.HOST, "")):
+        has_signs = request.version == "1.0" or not headers.keys().isdisjoint(_SIGNS)
+        if has_signs or not _is_local(headers.get(HOST, "")):
             self._warn_of_proxy(request)
             _check_local(request)
 
     def _warn_of_proxy(self, request: HttpRequest) -> None:
         # HTTP/1.0 counts as a sign of a proxy, because by default nginx uses it and adds no forwarding header.
-        sign = "HTTP/1.0" if request.version == HttpVersion10 else ""
+        sign = "HTTP/1.0" if request.version == "1.0" else ""
         for name in filter(request.headers.__contains__, _PROXY_HEADERS):
             sign = name
         if sign and time.monotonic() >= self._next_s:

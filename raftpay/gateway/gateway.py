@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from aiohttp import HttpVersion11
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
@@ -179,7 +178,7 @@ class Gateway:
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
                 )
                 # A body that was parsed together with its head is short.
-                is_quick = route.is_quick and request.content.is_eof() and self._requests.total <= UNSCHEDULED_MAX
+                is_quick = route.is_quick and request.is_complete and self._requests.total <= UNSCHEDULED_MAX
                 return await (self._time.run(token, work) if has_tokens and not is_quick else work)
             finally:
                 self._requests.add(token, -1)
@@ -264,7 +263,7 @@ class Gateway:
             if len(reply) > _SHORT_BYTES:
                 return await _send_long(call, route, reply)
             call.headers["Content-Type"] = route.gives
-            if not request.keep_alive or request.version != HttpVersion11 or request.method == "HEAD":
+            if not request.keep_alive or request.version != "1.1" or request.method == "HEAD":
                 call.headers |= SERVER
             return HttpReply(call.status, call.headers, reply)
         except HeadAnswered:

@@ -4,12 +4,11 @@ from collections.abc import Iterable
 from typing import Final
 
 import msgspec
-from aiohttp.http import SERVER_SOFTWARE
 
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem
 
 # Every reply has this header, except the short ones of the API on a connection that stays open.
-SERVER: Final = {"Server": SERVER_SOFTWARE}
+SERVER: Final = {"Server": "raftpay"}
 
 
 class HttpReply(msgspec.Struct, gc=False):

@@ -5,15 +5,17 @@ import json
 import re
 from functools import cache
 from typing import Any, Final, TypeVar, get_origin
+from urllib.parse import parse_qs
 
 import msgspec
-from aiohttp import hdrs
+from multidict import istr
 
 from raftpay import native
 from raftpay.gateway.connection import HttpRequest
 from raftpay.gateway.fields import OWN_IDS
 from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import ProblemError, problem
+from raftpay.gateway.request_reader import CONTENT_LENGTH
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, REPEAT, WAIT, Route, header_names
 from raftpay.ledger.types import ID_LENGTH_MAX
 
@@ -23,7 +25,9 @@ _PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place
 _NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
 # Finds an unescaped + before a UTC offset. In a query + means a space, so 2026-01-31+01:00 would be read as 1 a.m.
 _BARE_OFFSET: Final = re.compile(r"[?&](from|to|at)=[^&]*\+(?:0[0-9]|1[0-4])(?::?[0-9]{2})?(?:&|$)")
-_OPTIONS: Final = header_names(LINEAGE, REPEAT, WAIT, hdrs.IF_MATCH)
+_OPTIONS: Final = header_names(LINEAGE, REPEAT, WAIT, "If-Match")
+_CONTENT_TYPE: Final = istr("Content-Type")
+_CONTENT_ENCODING: Final = istr("Content-Encoding")
 _AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
 # So many query strings of at most this length are remembered with their meaning, because callers repeat a few of them.
@@ -74,7 +78,7 @@ def has_options(request: HttpRequest) -> bool:
 
 
 def check_unconditional(request: HttpRequest) -> None:
-    if request.headers.get(hdrs.IF_MATCH, "*") != "*":
+    if request.headers.get("If-Match", "*") != "*":
         raise problem("precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match")
 
 
@@ -118,10 +122,10 @@ def query_of(request: HttpRequest, kind: type[Query]) -> Query:
     if "+" in request.raw_path and (bare := _BARE_OFFSET.search(request.raw_path)):
         detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
         raise problem("field", detail, field=bare[1])
-    text = request.url.raw_query_string
+    text = request.raw_path.partition("#")[0].partition("?")[2]
     query: Query | None = _queries.get((kind, text))
     if query is None:
-        query = _parse_query(request, kind)
+        query = _parse_query(text, kind)
         if len(text) <= _QUERY_LENGTH_MAX:
             if len(_queries) >= _QUERIES_MAX:
                 _queries.clear()
@@ -129,11 +133,10 @@ def query_of(request: HttpRequest, kind: type[Query]) -> Query:
     return query
 
 
-def _parse_query(request: HttpRequest, kind: type[Query]) -> Query:
+def _parse_query(text: str, kind: type[Query]) -> Query:
     types = _types_of(kind)
     values: dict[str, object] = {}
-    for name in request.url.query:
-        texts = request.url.query.getall(name)
+    for name, texts in parse_qs(text, keep_blank_values=True).items():
         if name not in types:
             known = ", ".join(types) or "none"
             raise problem("malformed", f"found the parameter {name[:80]!r}; this route takes: {known}", field=name[:80])
@@ -164,11 +167,14 @@ def _typed(text: str, kind: type) -> object:
 def length_of(request: HttpRequest, route: Route, bytes_max: int) -> int:
     """Check the content headers before the body is read, and return the largest size that the body can have."""
     headers = request.headers
-    if (given := headers.get(hdrs.CONTENT_TYPE, "")) != route.takes:
+    if (given := headers.get(_CONTENT_TYPE, "")) != route.takes:
         _check_media_type(given, route)
-    if headers.get(hdrs.CONTENT_ENCODING, "identity") != "identity":
+    if headers.get(_CONTENT_ENCODING, "identity") != "identity":
         raise problem("media_type", "found a Content-Encoding, expected an uncompressed body")
-    if (length := int(headers.get(hdrs.CONTENT_LENGTH, bytes_max))) > bytes_max:
+    if (digits := headers.get(CONTENT_LENGTH)) is None:
+        return bytes_max
+    # The parser admits any number of leading zeros, but `int` takes only 4,300 digits.
+    if (length := int(digits.lstrip("0") or "0")) > bytes_max:
         raise _too_large(bytes_max)
     return length
 
@@ -187,8 +193,8 @@ def _check_media_type(given: str, route: Route) -> None:
 
 async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float) -> bytes:
     try:
-        if (content := request.content).is_eof():
-            data = content.read_nowait()
+        if request.is_complete:
+            data = request.take_body()
         else:
             async with asyncio.timeout(timeout_s):
                 data = await _wait_body(request, bytes_max)
@@ -202,10 +208,10 @@ async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float) -> b
 
 
 async def _wait_body(request: HttpRequest, bytes_max: int) -> bytes:
-    if request.headers.get("Expect", "").lower() == "100-continue":
+    if request.awaits_continue:
         request.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     data = bytearray()
-    while len(data) <= bytes_max and (piece := await request.connection.read_body(request.content)):
+    while len(data) <= bytes_max and (piece := await request.connection.read_body(request)):
         data += piece
     return bytes(data)
 

@@ -17,7 +17,7 @@ from typing import Any, Final, get_type_hints
 from urllib.parse import unquote
 
 import msgspec
-from aiohttp import hdrs
+from multidict import istr
 
 from raftpay.client.record_client import RecordClient
 from raftpay.errors import ConfigError
@@ -42,8 +42,8 @@ Handler = Callable[..., Awaitable[object]]
 
 
 def header_names(*names: str) -> tuple[str, ...]:
-    """Return the names as the type of aiohttp's own header names, which it need not put in lower case to look up."""
-    return tuple(map(type(hdrs.HOST), names))
+    """Return the names in the form that is looked up without being put in lower case first."""
+    return tuple(map(istr, names))
 
 
 @dataclass(frozen=True)

@@ -93,6 +93,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._error: OSError | None = None
         # True once the other side has closed its TLS stream.
         self._has_ended = False
+        # True once `write_eof` has closed ours.
+        self._is_shut_down = False
 
     # ---- events from the connection
 
@@ -105,7 +107,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self.continue_handshake()
 
     def data_received(self, data: bytes) -> None:
-        if self.is_closing():
+        if self._has_ended or self._is_shut_down or self.is_closing():
             return
         self._incoming.write(data)
         if not self.has_begun:
@@ -132,6 +134,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._fail(error)
             return
         self._deliver(received)
+
+    def eof_received(self) -> bool:
+        """Return whether the connection stays open for writing, which the application decides."""
+        return self._protocol is not None and bool(self._protocol.eof_received())
 
     def connection_lost(self, exc: Exception | None) -> None:
         # Drop the reference to the protocol. The cycle would keep this connection in memory until a garbage collection.
@@ -210,7 +216,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._flush()
         if received and not self.is_closing():
             self._protocol.data_received(received)
-        if self._has_ended:
+        if self._has_ended and not self.eof_received():
             self.close()
 
     def _flush(self) -> None:
@@ -254,14 +260,25 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError as error:  # A write fails if the other side has left a TLS protocol message unfinished.
             self._fail(error)
 
+    def write_eof(self) -> None:
+        """End our side. Whatever the other side still sends is discarded."""
+        assert self._below is not None
+        self._shut_down()
+        self._below.write_eof()
+
     def close(self) -> None:
-        if self._below is None or self._below.is_closing():
+        if self._below is not None and not self._below.is_closing():
+            self._shut_down()
+            self._below.close()
+
+    def _shut_down(self) -> None:
+        if self._is_shut_down:
             return
+        self._is_shut_down = True
         # `unwrap` sends TLS's close notification. It then raises because the reply has not arrived, which is harmless.
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
-        self._below.close()
 
     def abort(self) -> None:
         if self._below is not None:

@@ -176,7 +176,6 @@ def test_sigterm_answers_a_request_whose_body_is_late_and_a_long_poll(cluster):
 def test_a_body_of_very_many_chunks_does_not_hold_up_the_next_request(web):
     body = b'{"currency": "EUR"}'
     head = b"PUT /v1/accounts/chunked HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
-    # aiohttp's parser would ask for a pause if more than 16,384 chunks were unread.
     chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body.ljust(16_385))
     chunked = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks + b"0\r\n\r\n"
     ordinary = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)

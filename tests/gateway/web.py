@@ -16,12 +16,10 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
-from aiohttp import EMPTY_PAYLOAD, HttpVersion11
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from multidict import CIMultiDict, CIMultiDictProxy
-from yarl import URL
+from multidict import CIMultiDict
 
 from raftpay.gateway import server
 from raftpay.gateway.connection import HttpRequest
@@ -112,10 +110,7 @@ class Http:
 def request_of(target, headers=(), remote="127.0.0.1") -> HttpRequest:
     """A GET from any address, whose connection is closed."""
     connection = SimpleNamespace(remote=remote, transport=_ClosedTransport())
-    headers = CIMultiDictProxy(CIMultiDict(headers))
-    return HttpRequest(
-        "GET", target, URL(target, encoded=True), HttpVersion11, headers, True, EMPTY_PAYLOAD, connection
-    )
+    return HttpRequest("GET", target, "1.1", CIMultiDict(headers), True, connection=connection, is_complete=True)
 
 
 class _ClosedTransport(asyncio.Transport):
@@ -136,12 +131,12 @@ def _events(lines):
 
 
 @contextlib.contextmanager
-def in_thread(options: GatewayOptions, tls=None) -> Iterator[Http]:
+def in_thread(options: GatewayOptions, tls=None, routes=()) -> Iterator[Http]:
     """A gateway in this process."""
     listener, stop = server.listen("127.0.0.1", 0, options, has_https=False), threading.Event()
 
     async def serve():
-        async with server.serving(Gateway(options, certificate=tls), listener, grace_s=5):
+        async with server.serving(Gateway(options, routes, certificate=tls), listener, grace_s=5):
             await asyncio.to_thread(stop.wait)
 
     url = server.url_of(listener, has_https=tls is not None)

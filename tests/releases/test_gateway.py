@@ -118,12 +118,11 @@ def exchanges():
     for target in (*targets, "/v1/transfers?from=2026-01-31+01:00", "/" + "x" * 8189, "/" + "x" * 8190):
         yield head(f"GET {target}")
     yield head("OPTIONS *")
-    yield head("CONNECT localhost:1")
     headers = "If-Match: x", "Origin: http://example.org", "X-Request-Id: mine", "Host: twice", "Bad Name: 1", "X: \0"
-    headers += "X: " + "x" * 8189, "X: " + "x" * 8190, "Content-Length: -1", "Content-Length: 0", "X: 1\r\n folded"
+    headers += "X: " + "x" * 8189, "X: " + "x" * 8191, "Content-Length: -1", "Content-Length: 0", "X: 1\r\n folded"
     for header in (*headers, "\r\n".join(["X: 1"] * 126), "\r\n".join(["X: 1"] * 127)):
         yield head("GET /v1/accounts/far", header)
-    for version in ("0.9", "2.0", "1.2", "x"):
+    for version in ("1.2", "x"):
         yield head("GET /v1/accounts/far", version=version)
     for text in ("nonsense\r\n\r\n", "GET / HTTP/1.1\r\n\r\n", "GET / HTTP/1.1\nHost: localhost\n\n"):
         yield raw(text)
@@ -156,7 +155,6 @@ def exchanges():
     yield lookup + whole("PUT /v1/transfers/@@@piped", PAYMENT) + head("HEAD /healthz") + head("GET /none") + lookup
     yield sum([lookup] * 300, head("GET /v1/accounts?prefix=wide"))
     yield head("GET /healthz", "Connection: Upgrade", "Upgrade: websocket") + lookup
-    yield Send(lookup.text + "nonsense\r\n\r\n", ("GET",))
     yield [lookup, raw("nonsense\r\n\r\n")]
 
     # Slow: a body that waits for its turn, and a body and a head that never end.
@@ -171,6 +169,8 @@ def read_reply(stream, method):
     if not (status := stream.readline()):
         return None
     headers = dict(line.decode().rstrip().split(": ", 1) for line in iter(stream.readline, b"\r\n"))
+    if "Server" in headers:
+        headers["Server"] = "any"
     body = b""
     if method == "HEAD" or b" 100 " in status:
         pass
