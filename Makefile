@@ -134,8 +134,9 @@ fuzz: .venv .venv/test
 	test -d .venv/fuzz || $(INSTALL) --target .venv/fuzz 'atheris>=3,<4'
 	PYTHONPATH=.venv/fuzz $(BIN)/python -m tests.fuzz --inputs $(INPUTS)
 
-# The gateway against its OpenAPI document as each role, then its payers while leaders and gateways are killed.
+# The gateway's parser against h11, its API against the OpenAPI document as each role, then its payers while leaders and gateways are killed.
 fuzz-http: .venv .venv/dev
+	RAFTPAY_HTTP_STREAMS=200000 $(BIN)/python -m pytest $(SPREAD) tests/gateway/test_raw_bytes.py
 	RAFTPAY_HTTP_EXAMPLES=50 $(BIN)/python -m pytest $(SPREAD) tests/gateway/test_openapi.py
 	$(BIN)/python -m tests.gateway.kills
 
