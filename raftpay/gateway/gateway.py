@@ -17,6 +17,7 @@ from raftpay.gateway import authentication, request_parser
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.api.changes import try_outage_event
 from raftpay.gateway.authentication import LocalGuard, Network, source_of
+from raftpay.gateway.capacity import Capacity
 from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
 from raftpay.gateway.connection import HttpRequest, ReplyStream
@@ -150,6 +151,10 @@ class Gateway:
     def _time(self) -> TokenScheduler:
         return TokenScheduler()
 
+    @cached_property
+    def capacity(self) -> Capacity:
+        return Capacity()
+
     async def _answer(self, request: HttpRequest, path: str, request_id: str) -> HttpReply | ReplyStream:
         method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
@@ -171,8 +176,7 @@ class Gateway:
                 await self._log_in(request, token)
             if has_tokens:
                 self.connections.assign(request.connection.transport, token)
-            if not self._requests.try_add(token, 1, self.options.limits.connections_max):
-                raise _busy()
+            self._begin(request, route, token)
             try:
                 work = self._serve(
                     request, route, id_, token, lineage=lineage, request_id=request_id, has_options=has_options
@@ -182,11 +186,24 @@ class Gateway:
                 return await (self._time.run(token, work) if has_tokens and not is_quick else work)
             finally:
                 self._requests.add(token, -1)
+                if not route.waits_for_events:
+                    self.capacity.end(token)
         except ClientError as error:
             raise await self._explained(self._problem_of(error, token, lineage), request, token, lineage) from error
         except ProblemError as error:
             await self._explained(error, request, token, lineage)
             raise
+
+    def _begin(self, request: HttpRequest, route: Route, token: str) -> None:
+        """Count a request as in progress. Raises ProblemError if there is no room for it."""
+        if not self._requests.try_add(token, 1, self.options.limits.connections_max):
+            raise _busy()
+        if not route.waits_for_events and not self.capacity.try_begin(token):
+            self._requests.add(token, -1)
+            # A refusal costs nearly as much as a payment. On an open connection, a caller who ignores Retry-After could
+            # fill the worker with refusals. A new connection has to wait its turn (acceptor.py).
+            request.keep_alive = False
+            raise _busy()
 
     async def _explained(
         self, error: ProblemError, request: HttpRequest, token: str, lineage: int | None
@@ -220,6 +237,10 @@ class Gateway:
         request_id: str,
         has_options: bool,
     ) -> HttpReply | ReplyStream:
+        connection = request.connection
+        # The caller may have gone while its request waited. One who has only ended its side is the first to be refused.
+        if connection.has_ended and (connection.transport.is_closing() or self.capacity.is_saturated):
+            raise _busy()
         clients, limits = self._clients, self.options.limits
         client = (cached := clients.try_get(token, lineage)) or clients.reader(token)
         id_ = id_ and request_parser.check_path_id(id_, route.method)

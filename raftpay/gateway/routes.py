@@ -131,6 +131,8 @@ class Route:
     is_bulk: bool = False
     # Whether the route reads or makes only one record, and so takes little time unless its body is long.
     is_quick: bool = False
+    # Whether a request may stay open without any work, and so does not count against the capacity.
+    waits_for_events: bool = False
     creates: bool = False
     is_described: bool = True
     # A write needs one of these roles. The nodes enforce that; the gateway checks too, to avoid reading the body.

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
+from raftpay.gateway.acceptor import BACKLOG, Acceptor
 from raftpay.gateway.certificate import HttpsCertificate
 from raftpay.gateway.connection import HttpConnection
 from raftpay.gateway.gateway import Gateway, GatewayOptions
@@ -32,7 +33,6 @@ from raftpay.wire.tls_watch import POLL_S
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _HANDSHAKE_S_MAX: Final = 5.0
-_BACKLOG: Final = 2048
 # At shutdown, how long to wait for requests that are already on their way on open connections.
 _LAST_CALL_S: Final = 0.2
 _RESTART_PAUSE_S: Final = 1.0
@@ -59,7 +59,7 @@ def listen(host: str, port: int, options: GatewayOptions, *, has_https: bool) ->
         raise ConfigError(f"on {host}, tokens would cross the network in the clear: add --tls-cert and --tls-key")
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        return socket.create_server((host, port), family=family, backlog=BACKLOG)
     except OSError as error:
         raise ConfigError(f"cannot listen on {host}:{port}: {error.strerror}. Choose another address") from error
 
@@ -100,14 +100,14 @@ async def serving(gateway: Gateway, listener: socket.socket, *, grace_s: float) 
 
     certificate = gateway.certificate
     accept = connect if certificate is None else partial(_secured, connect, certificate.context)
-    server = await loop.create_server(accept, sock=listener, backlog=_BACKLOG)
+    acceptor = Acceptor(listener, accept, gateway.capacity.connection_pause_s, has_tls=certificate is not None)
     watching = None if certificate is None else loop.create_task(certificate.watch.run(certificate.try_reload))
     try:
         yield
     finally:
         if watching is not None:
             watching.cancel()
-        server.close()
+        await acceptor.close()
         gateway.end_streams()
         began_s = loop.time()
         while tasks and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - is_busy has no event

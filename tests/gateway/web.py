@@ -109,7 +109,7 @@ class Http:
 
 def request_of(target, headers=(), remote="127.0.0.1") -> HttpRequest:
     """A GET from any address, whose connection is closed."""
-    connection = SimpleNamespace(remote=remote, transport=_ClosedTransport())
+    connection = SimpleNamespace(remote=remote, has_ended=False, transport=_ClosedTransport())
     return HttpRequest("GET", target, "1.1", CIMultiDict(headers), True, connection=connection, is_complete=True)
 
 

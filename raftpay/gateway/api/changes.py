@@ -55,7 +55,7 @@ class Changes(Struct):
     is_end: Annotated[bool, Meta(description="There were no further events.")]
 
 
-@route("GET", "/v1/changes")
+@route("GET", "/v1/changes", waits_for_events=True)
 async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
     """Read the ledger's events in order.
 
@@ -95,7 +95,7 @@ async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) 
     return Changes(cast(list[ChangeView], [*map(msgspec.Raw, bodies)]), page.cursor, page.is_end)
 
 
-@route("GET", _STREAM_PATH, gives=_EVENT_STREAM)
+@route("GET", _STREAM_PATH, gives=_EVENT_STREAM, waits_for_events=True)
 async def stream_changes(call: ApiCall, query: StreamParams) -> ReplyStream:
     """Follow the ledger's events as server-sent events.
 

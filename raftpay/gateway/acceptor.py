@@ -1,0 +1,154 @@
+"""Accepts a gateway's connections, no faster than it can serve them.
+
+A TLS handshake costs as much as ten requests or more. After a pause, all callers whose time ran out connect again at
+once. In a long queue, each would have given up again by its turn, and the gateway would never recover. So:
+1. A connection whose caller has gone is closed unread.
+2. One connection is begun in each turn of the event loop, and fewer while requests are refused (capacity.py).
+3. While callers crowd in, the kernel's queue holds only as many as are begun in a quarter of a second. The kernel
+   ignores the others, whose TCP tries again. Even accepting and closing them would take all of the worker's time.
+
+Rules 1 and 3 need Linux's TCP_INFO.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import struct
+import sys
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from raftpay.wire.limits import ThrottledLog
+
+_log: Final = logging.getLogger("raftpay.gateway")
+BACKLOG: Final = 2048
+# Callers crowd in if one has waited this long, with so many behind it. That is over once none has queued for _CALM_S.
+_WAIT_S_MAX: Final = 0.25
+_CROWD_MIN: Final = 32
+_CALM_S: Final = 1.0
+_DROPS_PER_TURN_MAX: Final = 64
+# Without TLS, a caller may send its request and end its side at once. It counts as gone only after this time.
+_HALF_CLOSED_S_MAX: Final = 0.5
+_PAUSE_AFTER_ERROR_S: Final = 0.1
+# The fields tcpi_state, tcpi_unacked and tcpi_last_data_sent of struct tcp_info, and two of its states.
+_TCP_INFO: Final = struct.Struct("=B23xI16xI")
+_ESTABLISHED: Final = 1
+_CLOSE_WAIT: Final = 8
+
+
+class _TcpInfo(NamedTuple):
+    state: int = _ESTABLISHED
+    # Of a listening socket: how many connections wait to be accepted.
+    queued: int = 0
+    # Of a connection on which we have sent nothing: how long ago it was made.
+    age_s: float = 0.0
+
+
+class Acceptor:
+    """Gives the connections of a listening socket to new protocols, from its creation until `close`.
+
+    `pause_s` returns how long to wait after each connection, which is usually 0.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        make_protocol: Callable[[], asyncio.Protocol],
+        pause_s: Callable[[], float],
+        *,
+        has_tls: bool,
+    ) -> None:
+        self._listener = listener
+        self._make_protocol = make_protocol
+        self._pause_s = pause_s
+        self._has_tls = has_tls
+        self._loop = asyncio.get_running_loop()
+        self._beginning: set[asyncio.Task[None]] = set()
+        # When the connections of the last _WAIT_S_MAX were begun.
+        self._begun_s: deque[float] = deque()
+        self._end_of_pause: asyncio.TimerHandle | None = None
+        # This is None unless callers crowd in.
+        self._end_of_crowd: asyncio.TimerHandle | None = None
+        self._warnings = ThrottledLog(_log, "connections wait")
+        listener.setblocking(False)
+        # The worker that this one replaces may have left the queue short.
+        self._restore_queue()
+        self._watch()
+
+    async def close(self) -> None:
+        for timer in filter(None, (self._end_of_pause, self._end_of_crowd)):
+            timer.cancel()
+        self._loop.remove_reader(self._listener.fileno())
+        self._listener.close()
+        await asyncio.gather(*self._beginning)
+
+    def _watch(self) -> None:
+        self._loop.add_reader(self._listener.fileno(), self._accept)
+
+    def _pause(self, seconds: float) -> None:
+        self._loop.remove_reader(self._listener.fileno())
+        self._end_of_pause = self._loop.call_later(seconds, self._watch)
+
+    def _accept(self) -> None:
+        for _ in range(_DROPS_PER_TURN_MAX):
+            try:
+                connection, _address = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:  # Files or memory have run out.
+                self._warnings.write((error.errno,), reason=error)
+                self._pause(_PAUSE_AFTER_ERROR_S)
+                return
+            info = _tcp_info(connection)
+            if not self._has_gone(info):
+                self._begin(connection)
+                break
+            connection.close()
+        self._fit_queue(info.age_s)
+
+    def _has_gone(self, info: _TcpInfo) -> bool:
+        if info.state == _CLOSE_WAIT and not self._has_tls:
+            return info.age_s > _HALF_CLOSED_S_MAX
+        return info.state != _ESTABLISHED
+
+    def _begin(self, connection: socket.socket) -> None:
+        async def begin() -> None:
+            try:
+                await self._loop.connect_accepted_socket(self._make_protocol, connection)
+            except OSError:
+                connection.close()  # The caller has just gone.
+
+        task = self._loop.create_task(begin())
+        self._beginning.add(task)
+        task.add_done_callback(self._beginning.discard)
+        self._begun_s.append(self._loop.time())
+        if pause_s := self._pause_s():
+            self._pause(pause_s)
+
+    def _fit_queue(self, waited_s: float) -> None:
+        while self._begun_s and self._begun_s[0] < self._loop.time() - _WAIT_S_MAX:
+            self._begun_s.popleft()
+        if self._end_of_crowd is None:
+            if waited_s < _WAIT_S_MAX or _tcp_info(self._listener).queued < _CROWD_MIN:
+                return
+            self._warnings.write((), reason="more callers connect than the gateway can serve")
+        elif waited_s > _WAIT_S_MAX / 10 and _tcp_info(self._listener).queued:
+            self._end_of_crowd.cancel()
+        else:
+            return
+        self._listener.listen(min(max(len(self._begun_s), 1), BACKLOG))
+        self._end_of_crowd = self._loop.call_later(_CALM_S, self._restore_queue)
+
+    def _restore_queue(self) -> None:
+        self._end_of_crowd = None
+        self._listener.listen(BACKLOG)
+
+
+def _tcp_info(of: socket.socket) -> _TcpInfo:
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            state, queued, age_ms = _TCP_INFO.unpack(of.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+            return _TcpInfo(state, queued, age_ms / 1000)
+    return _TcpInfo()
