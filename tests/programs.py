@@ -25,7 +25,13 @@ FROM_CONDA_FORGE = [
     "nodejs >=22",
     "docker-compose",
 ]
-FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx", "spin"]
+FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx", "haproxy", "spin"]
+# The libraries of Debian's HAProxy that a usual system lacks.
+HAPROXY_LIBRARIES = ["liblua5[.][34]-0", "libopentracing1", "libopentracing-c-wrapper0(t64)?", "libjemalloc2"]
+HAPROXY_SCRIPT = """#!/bin/sh
+own=$(dirname "$0")/../haproxy
+LD_LIBRARY_PATH=$own exec "$own/haproxy" "$@"
+"""
 
 
 async def fetch(folder: Path, packages: list[str]) -> None:
@@ -44,12 +50,19 @@ def unpack_from_debian(programs: list[str], folder: Path) -> None:
         apt = ["apt-get", "-qq", f"-oDir::State::Lists={name}", f"-oDir::Cache={name}", "-oAPT::Sandbox::User=root"]
         subprocess.run([*apt, "update"], check=True)
         # A pattern, because only newer releases of Debian have promtool in a package of its own.
-        pattern = f'?name("^(prometheus|{"|".join(programs)})$")'
+        packages = programs + (HAPROXY_LIBRARIES if "haproxy" in programs else [])
+        pattern = f'?name("^(prometheus|{"|".join(packages)})$")'
         subprocess.run([*apt, "download", pattern], check=True, cwd=scratch)
         for package in scratch.glob("*.deb"):
             subprocess.run(["dpkg-deb", "--extract", package, scratch / "root"], check=True)
         for program in programs:
             shutil.copy(next((scratch / "root/usr").glob(f"*bin/{program}")), folder)
+        if "haproxy" in programs:
+            own = folder.parent / "haproxy"
+            own.mkdir(exist_ok=True)
+            for path in (folder / "haproxy", *scratch.glob("root/usr/lib/*/lib*.so.*")):
+                shutil.copy(path, own)
+            (folder / "haproxy").write_text(HAPROXY_SCRIPT)
 
 
 def install_from_npm(folder: Path) -> None:

@@ -1,51 +1,31 @@
 """deploy/nginx.conf in a real nginx, in front of two real gateways."""
 
 import contextlib
-import getpass
 import http.client
 import json
-import subprocess
-import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
+from bench.traffic import proxies
 from raftpay.local.ports import free_ports
 from raftpay.protocol import Role
-from tests.gateway.test_server import is_refused, wait_for
+from tests.gateway.test_server import wait_for
 from tests.gateway.web import Http, certify, in_process
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
-SHIPPED = Path(__file__).parents[2] / "deploy/nginx.conf"
 
 
 @pytest.fixture
 def proxy(tmp_path):
     """nginx, and the ports of its gateways. Only addresses and certificates differ from the shipped file."""
-    (port, *ports), text = free_ports(3), SHIPPED.read_text()
-    web = Http(f"https://127.0.0.1:{port}/ledger", context=certify(tmp_path))
-    for shipped, here in {
-        "listen 443": f"listen 127.0.0.1:{port}",
-        "gateway1:7300": f"127.0.0.1:{ports[0]}",
-        "gateway2:7300": f"127.0.0.1:{ports[1]}",
-        "/etc/nginx/raftpay/site.": "",
-        "/etc/nginx/raftpay/gateways-ca.": "",
-    }.items():
-        assert shipped in text
-        text = text.replace(shipped, here)
-    folders = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    main = f"daemon off; master_process off; user {getpass.getuser()}; pid pid; error_log error.log; events {{}}"
-    (tmp_path / "nginx.conf").write_text(f"{main} http {{ access_log off; {folders}\n{text} }}")
-    with subprocess.Popen([Path(sys.prefix, "programs/bin/nginx"), "-p", tmp_path, "-c", "nginx.conf"]) as nginx:
-        try:
-            wait_for(lambda: nginx.poll() is not None or not is_refused(web))
-            yield web, ports
-        finally:
-            nginx.kill()
+    ports = free_ports(2)
+    context = certify(tmp_path)
+    with proxies.proxy("nginx", tmp_path, ports) as port:
+        yield Http(f"https://127.0.0.1:{port}/ledger", context=context), ports
 
 
 @pytest.mark.medium

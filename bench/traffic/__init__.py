@@ -1,0 +1,1 @@
+"""A gateway under pauses, overload and many tokens, directly and behind real proxies."""
