@@ -112,7 +112,7 @@ def measure(name: str, settings: str, seconds: float, tree: Path | None = None) 
 class _UnsyncedStore(FolderStore):
     """Fills a folder without an fsync for each object, which would take minutes."""
 
-    def put_new(self, name: str, data: bytes) -> bool:
+    def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
         (self._root / name).parent.mkdir(parents=True, exist_ok=True)
         (self._root / name).write_bytes(data)
         return True

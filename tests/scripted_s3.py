@@ -167,7 +167,7 @@ class _Handler(BaseHTTPRequestHandler):
         s3.requests.append(request)
         reply = s3.script(request) or s3.answer(request)
         self.send_response(reply.status)
-        for name, value in {**reply.headers, "Content-Length": str(len(reply.body))}.items():
+        for name, value in {"Content-Length": str(len(reply.body)), **reply.headers}.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(reply.body)

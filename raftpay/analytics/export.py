@@ -381,7 +381,7 @@ class _Run:
             segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
             names = source.account_ids, source.currencies
             for file in day_files(segment, *names, rows=rows, accounts=accounts, layout=self._layout):
-                if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data):
+                if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data, if_unsure=True):
                     exported.files += 1
                     exported.rows[file.table] += file.rows
             store.put_new(_name(_DONE, step.number), msgspec.json.encode(step))
@@ -392,7 +392,7 @@ class _Run:
         if tables := [table for table in EXPORTED_TABLES if not self._store.list(table, limit=1)]:
             day = day_of((self.exported.until_ns or time.time_ns()) - 1)
             for table, data in zip(tables, empty_files(tables, self._layout), strict=True):
-                self.exported.files += self._store.put_new(f"{table}/day={day}/{_EMPTY}", data)
+                self.exported.files += self._store.put_new(f"{table}/day={day}/{_EMPTY}", data, if_unsure=True)
 
 
 def _firsts(segment: SegmentColumns) -> tuple[int, int]:

@@ -8,8 +8,8 @@ so a test copy needs no right to write.
 Nothing has to be reserved in the backup. Sealed files are in `history/`, from which expiry never removes anything.
 """
 
-import asyncio
 import logging
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,12 +18,12 @@ from typing import Final
 
 from raftpay.backup.catalog import list_paged
 from raftpay.backup.environment import BackupEnvironment
-from raftpay.backup.keys import BackupKeys
+from raftpay.backup.keys import BackupKeys, NoIdentityError
 from raftpay.backup.objects import BackupObjects
 from raftpay.backup.repository import HISTORY
 from raftpay.backup.stores.store import open_store
 from raftpay.backup.upload import incomplete_files
-from raftpay.backup.worker import StoreWorker
+from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker
 from raftpay.errors import ConfigError, CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.replica.replica import Replica
@@ -121,7 +121,7 @@ class BackupSource:
         # Each download has its own thread, so that one request's latency does not delay the others.
         self._workers: list[StoreWorker] = []
         self._idle: list[StoreWorker] = []
-        self._patience_s = _PATIENCE_S
+        self._downloads = CallTimes(hung_s_min=_PATIENCE_S, hung_s_max=math.inf)
 
     @property
     def name(self) -> str:
@@ -140,18 +140,11 @@ class BackupSource:
 
     async def fetch(self, file: StateFile) -> bytes:
         if not self._idle:
-            self._workers.append(StoreWorker(self._replica, self._environment.threads))
+            self._workers.append(TimedWorker(self._replica, self._environment.threads, self._downloads, gives_up=True))
             self._idle.append(self._workers[-1])
         worker = self._idle.pop()
-        patience_s = self._patience_s
         try:
-            async with asyncio.timeout(patience_s):
-                content = await worker.run(partial(self._download, file))
-        except TimeoutError:
-            self._patience_s = max(self._patience_s, 2 * patience_s)
-            self._workers.remove(worker)
-            await worker.stop()
-            raise StorageError(f"{file.name} has not arrived within {patience_s:g} s") from None
+            content = await worker.run(partial(self._download, file))
         except StorageError:
             self._objects = None
             self._idle.append(worker)
@@ -168,12 +161,10 @@ class BackupSource:
             return _content(objects, file)
         except CorruptionError as error:
             raise StorageError(f"{error}. {_DAMAGE_ADVICE.format(name=file.name)}") from error
-        except ConfigError as error:
-            if objects.keys.identity is None and "encrypted" in str(error):
-                raise StorageError(
-                    f"it is encrypted. Copy backup.identity into this node's data directory, as {HISTORY_KEY_NAME}"
-                ) from error
-            raise
+        except NoIdentityError as error:
+            raise StorageError(
+                f"it is encrypted. Copy backup.identity into this node's data directory, as {HISTORY_KEY_NAME}"
+            ) from error
 
     def _open(self) -> BackupObjects:
         disk = self._replica.disk

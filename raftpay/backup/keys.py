@@ -41,6 +41,10 @@ signed_by = "{signed_by}"
 T = TypeVar("T")
 
 
+class NoIdentityError(ConfigError):
+    """The backup is encrypted, and the key that decrypts it was not given."""
+
+
 @dataclass(frozen=True, slots=True)
 class BackupKeys:
     """Holds the keys from one backup key file. All keys are None if backups are not encrypted."""
@@ -101,11 +105,11 @@ class BackupKeys:
     def unpack(self, name: str, data: bytes) -> bytes:
         """Decrypt and decompress the data of the object `name`.
 
-        Raises ConfigError if the data is encrypted and there is no identity key, and CorruptionError if it is damaged.
+        Raises NoIdentityError if the data is encrypted and there is no identity, and CorruptionError if it is damaged.
         """
         if data.startswith(b"age-encryption.org/"):
             if self.identity is None:
-                raise ConfigError(
+                raise NoIdentityError(
                     "the backup is encrypted. Give --identity backup.identity, the file that `raftpay backup key` made "
                     "(backup.key cannot decrypt)"
                 )

@@ -12,7 +12,7 @@ from raftpay.backup.clocks import Clocks
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
 from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
-from raftpay.backup.worker import PaymentCalls, RepeatingWorker, StoreWorker
+from raftpay.backup.worker import CallTimes, StoreWorker, TimedWorker
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
 from raftpay.replica.replica import Replica
@@ -40,11 +40,11 @@ class BackupTarget:
         self._may_write = False
         self._identity, self._noting = "", threading.Lock()
         self._round_trips_s = deque([0.0], maxlen=_ROUND_TRIPS_KEPT)
-        self.payment_calls = PaymentCalls()
+        self.payment_calls = CallTimes()
 
     def new_worker(self) -> StoreWorker:
         """Return a worker for calls that payments may wait for. They must be safe to repeat."""
-        return RepeatingWorker(self.replica, self.environment.threads, self.payment_calls)
+        return TimedWorker(self.replica, self.environment.threads, self.payment_calls)
 
     @property
     def round_trip_s(self) -> float:

@@ -37,8 +37,13 @@ async def sleep_unless(seconds: float, is_awaited: Callable[[], bool]) -> None:
             return
 
 
-def _submit(thread: StepRunner, work: Callable[[], T], outcome: asyncio.Future[T]) -> None:
-    """Run `work` on the thread, and give its result or error to `outcome`, unless that is done by then."""
+def _submit(
+    thread: StepRunner,
+    work: Callable[[], T],
+    outcome: asyncio.Future[T],
+    may_fail: Callable[[], bool] = lambda: True,
+) -> None:
+    """Run `work` on the thread, and give `outcome` its result, or its error if `may_fail()`, unless that is done."""
     results: list[T] = []
 
     def steps() -> Iterator[None]:
@@ -53,7 +58,7 @@ def _submit(thread: StepRunner, work: Callable[[], T], outcome: asyncio.Future[T
             return
         if error is None:
             outcome.set_result(results[0])
-        else:
+        elif may_fail():
             outcome.set_exception(error)
 
     thread.submit(steps(), done)
@@ -118,10 +123,12 @@ class StoreWorker:
         self._thread.leave()
 
 
-class PaymentCalls:
-    """Times one node's calls to the store for which payments may wait, to tell a hung call from a slow one."""
+class CallTimes:
+    """Times one node's calls of one kind, to tell a hung call from a slow one. The defaults are those for payments."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, hung_s_min: float = _HUNG_S_MIN, hung_s_max: float = _HUNG_S_MAX) -> None:
+        self._hung_s_min = hung_s_min
+        self._hung_s_max = hung_s_max
         self._now_s = asyncio.get_running_loop().time
         # When each call in progress began, oldest first.
         self._began_s: list[float] = []
@@ -138,42 +145,57 @@ class PaymentCalls:
             self._longest_s = max(self._longest_s, self._now_s() - began_s)
 
     @property
+    def hung_s(self) -> float:
+        """After how long a call counts as hung. That grows, so that a call which is always slow ends some time."""
+        return min(self._hung_s_max, max(self._hung_s_min, 2 * self._longest_s))
+
+    @property
     def has_hung_call(self) -> bool:
-        """Whether a call is overdue. The limit grows, so that leaders do not rotate over a call that is always slow."""
-        limit_s = min(_HUNG_S_MAX, max(_HUNG_S_MIN, 2 * self._longest_s))
-        return bool(self._began_s) and self._now_s() - self._began_s[0] > limit_s
+        return bool(self._began_s) and self._now_s() - self._began_s[0] > self.hung_s
 
 
-class RepeatingWorker(StoreWorker):
-    """A worker whose calls must be safe to run twice at once: a late one is repeated on a new thread.
+class TimedWorker(StoreWorker):
+    """A worker that leaves a late call to its thread, and goes on with a new one. Its calls must be safe to run twice.
 
-    The first attempt to end counts, so a slow call still ends. The wait doubles each time, so a mounted folder that
-    hangs for a day costs fifteen threads.
+    It repeats the call, and the first success counts, so a slow call still ends. The wait doubles each time, so a
+    mounted folder that hangs for a day costs fifteen threads. A repeat may fail only because the first attempt is under
+    way, so its error counts only after _HUNG_S_MAX, which no request to S3 outlasts.
+
+    With `gives_up`, it raises StorageError for a hung call instead, for a caller that has another source to ask.
     """
 
-    def __init__(self, replica: Replica, threads: StepRunnerFactory, calls: PaymentCalls) -> None:
+    def __init__(
+        self, replica: Replica, threads: StepRunnerFactory, calls: CallTimes, *, gives_up: bool = False
+    ) -> None:
         super().__init__(replica, threads)
         self._threads = threads
         self._calls = calls
+        self._gives_up = gives_up
 
     async def run(self, work: Callable[[], T], *, size_bytes: int = 0) -> T:
         loop = asyncio.get_running_loop()
         outcome: asyncio.Future[T] = loop.create_future()
         replaced: list[StepRunner] = []
         timer: asyncio.TimerHandle
+        began_s = loop.time()
 
         def replace_thread() -> None:
             replaced.append(self._thread)
             self._thread = self._threads(loop)
 
-        def repeat(waited_s: float) -> None:
+        def on_late(waited_s: float) -> None:
             nonlocal timer
+            if outcome.done():
+                return
             replace_thread()
-            _submit(self._thread, work, outcome)
-            timer = loop.call_later(2 * waited_s, repeat, 2 * waited_s)
+            if self._gives_up:
+                outcome.set_exception(StorageError(f"it has not answered within {waited_s:.0f} s"))
+                return
+            _submit(self._thread, work, outcome, may_fail=lambda: loop.time() - began_s > _HUNG_S_MAX)
+            timer = loop.call_later(2 * waited_s, on_late, 2 * waited_s)
 
-        patience_s = _PATIENCE_S + size_bytes / _SLOW_BYTES_S
-        timer = loop.call_later(patience_s, repeat, patience_s)
+        patience_s = self._calls.hung_s if self._gives_up else _PATIENCE_S + size_bytes / _SLOW_BYTES_S
+        timer = loop.call_later(patience_s, on_late, patience_s)
         _submit(self._thread, work, outcome)
         try:
             with self._calls.timed():

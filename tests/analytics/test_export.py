@@ -183,10 +183,10 @@ class Overtaken(FolderStore):
         super().__init__(folder)
         self.prefix, self.rivals = prefix, [rival]
 
-    def put_new(self, name, data):
+    def put_new(self, name, data, **options):
         if name.startswith(self.prefix) and self.rivals:
             self.rivals.pop()()
-        return super().put_new(name, data)
+        return super().put_new(name, data, **options)
 
 
 @pytest.mark.parametrize("prefix", ["_steps", "transfers", "_done"])

@@ -11,7 +11,7 @@ import pytest
 
 from raftpay.backup.environment import REAL_ENVIRONMENT
 from raftpay.backup.history_source import BackupSource
-from raftpay.backup.worker import PaymentCalls, RepeatingWorker
+from raftpay.backup.worker import CallTimes, TimedWorker
 from raftpay.client import Client
 from raftpay.errors import StorageError
 from raftpay.local.cluster import LocalCluster
@@ -61,7 +61,7 @@ def test_a_download_of_history_that_hangs_is_given_up_and_a_slow_one_ends_at_a_l
 
     outcomes = asyncio.run(fetch_until_it_works())
 
-    assert outcomes[0] == "archive/one has not arrived within 0.05 s"
+    assert outcomes[0].startswith("it has not answered within")
     assert outcomes[-1] == b"content"
 
 
@@ -75,7 +75,7 @@ def test_a_large_upload_gets_more_time_before_it_is_repeated(monkeypatch, size_b
         threading.Event().wait(0.3)
 
     async def run() -> None:
-        worker = RepeatingWorker(None, StepThread, PaymentCalls())
+        worker = TimedWorker(None, StepThread, CallTimes())
         await worker.run(upload, size_bytes=size_bytes)
         await worker.stop()
 
@@ -95,7 +95,7 @@ def test_a_call_does_not_wait_for_the_needless_repeat_of_the_one_before(monkeypa
         is_repeated.wait(60)
 
     async def run() -> str:
-        worker = RepeatingWorker(None, StepThread, PaymentCalls())
+        worker = TimedWorker(None, StepThread, CallTimes())
         await worker.run(slow)
         monkeypatch.setattr("raftpay.backup.worker._PATIENCE_S", 3600.0)
         try:
@@ -105,3 +105,32 @@ def test_a_call_does_not_wait_for_the_needless_repeat_of_the_one_before(monkeypa
             await worker.stop()
 
     assert asyncio.run(run()) == "done"
+
+
+@pytest.mark.parametrize(("hung_s_max", "expected"), [(120.0, "stored"), (0.0, "429")])
+def test_a_repeat_fails_a_call_only_once_the_first_attempt_must_be_lost(monkeypatch, hung_s_max, expected):
+    monkeypatch.setattr("raftpay.backup.worker._PATIENCE_S", 0.02)
+    monkeypatch.setattr("raftpay.backup.worker._HUNG_S_MAX", hung_s_max)
+    turns = itertools.count()
+    may_end = threading.Event()
+
+    def write() -> str:
+        turn = next(turns)
+        if turn == 3:
+            may_end.set()
+        if turn:
+            raise StorageError("429")
+        may_end.wait(60)
+        return "stored"
+
+    async def run() -> str:
+        worker = TimedWorker(None, StepThread, CallTimes())
+        try:
+            return await worker.run(write)
+        except StorageError as error:
+            return str(error)
+        finally:
+            may_end.set()
+            await worker.stop()
+
+    assert asyncio.run(run()) == expected

@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -228,8 +229,10 @@ def test_a_request_whose_answer_is_lost_is_sent_again_long_before_its_timeout(
     assert hanging
 
 
-def test_a_slow_write_succeeds_although_its_repeats_conflict_with_it(
-    store: ObjectStore, scripted_s3: ScriptedS3, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.medium
+@pytest.mark.parametrize("status", [403, 409, 429, 503])
+def test_a_slow_write_succeeds_although_its_repeats_are_refused(
+    store: ObjectStore, scripted_s3: ScriptedS3, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     for number in range(5):
         store.put_new(f"log/{number}", b"one")
@@ -239,14 +242,71 @@ def test_a_slow_write_succeeds_although_its_repeats_conflict_with_it(
     def conflict_with_the_first(_: Request) -> Reply | None:
         if next(turns):
             has_conflicted.set()
-            return error(409, "ConditionalRequestConflict")
+            return error(status, "Refused")
         assert has_conflicted.wait(30)
-        scripted_s3.is_closed.wait(0.3)
+        scripted_s3.is_closed.wait(1.0)
         return None
 
     scripted_s3.script = conflict_with_the_first
 
     assert store.put_new("log/new", b"two")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("call", ["put_new", "get", "list", "remove"])
+def test_a_store_that_is_slow_and_fails_gets_three_requests(store, scripted_s3, call) -> None:
+    for _ in range(5):
+        CALLS[call](store)
+    scripted_s3.requests.clear()
+    scripted_s3.script = lambda _: scripted_s3.is_closed.wait(0.4) or error(503, "SlowDown")
+
+    with pytest.raises(StorageError, match="SlowDown"):
+        CALLS[call](store)
+
+    assert len(scripted_s3.requests) == 3
+
+
+def test_a_later_page_of_a_listing_is_repeated(store, scripted_s3) -> None:
+    scripted_s3.objects |= {f"pay/log/{number:04d}-a": b"" for number in range(1100)}
+    scripted_s3.script = lambda _: error(500, "InternalError") if len(scripted_s3.requests) == 2 else None
+
+    assert len(store.list("log")) == 1100
+
+
+def test_a_download_that_breaks_off_is_repeated(store, scripted_s3) -> None:
+    store.put_new("log/1", b"whole")
+    scripted_s3.once("GET", Reply(200, b"wh", {"ETag": '"0"', "Content-Length": "5", "Connection": "close"}))
+
+    assert store.get("log/1") == b"whole"
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_a_panic_of_the_library_is_an_error(monkeypatch, call) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"{DEAD_ENDPOINT}/<bucket>")
+    monkeypatch.setattr("raftpay.backup.stores.s3._check_settings", lambda _: None)
+
+    with pytest.raises(StorageError, match="the S3 library has failed"):
+        CALLS[call](open_store("s3://bucket"))
+
+
+@pytest.mark.long
+def test_a_store_that_takes_one_write_of_an_object_a_second_passes_its_first_test(store, scripted_s3) -> None:
+    written_s = []
+    lock = threading.Lock()
+
+    def throttle(request: Request) -> Reply | None:
+        with lock:
+            if request.kind == "PUT":
+                if written_s and time.monotonic() - written_s[-1] < 1:
+                    return error(429, "TooManyRequests")
+                written_s.append(time.monotonic())
+        return None
+
+    scripted_s3.script = throttle
+
+    check_put_new(store)
+
+    assert 2 <= len(written_s) < kinds(scripted_s3).count("PUT")
 
 
 def test_silence_ends_small_requests_but_not_a_large_upload(
@@ -273,6 +333,7 @@ def test_silence_ends_small_requests_but_not_a_large_upload(
         ("AWS_ENDPOINT_URL", "127.0.0.1:1", "in AWS_ENDPOINT_URL, expected https://HOST"),
         ("AWS_ENDPOINT_URL", f"{DEAD_ENDPOINT}\n", "in AWS_ENDPOINT_URL, expected https://HOST"),
         ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999", "in AWS_ENDPOINT_URL, expected https://HOST"),
+        ("AWS_ENDPOINT_URL", f"{DEAD_ENDPOINT}/<bucket>", "in AWS_ENDPOINT_URL, expected https://HOST"),
         ("AWS_READ_TIMEOUT", "soon", r'"soon".*Check the URL and the AWS_\* variables'),
         ("AWS_ALLOW_HTTP", "", "set AWS_ALLOW_HTTP=true if you trust the network"),
         ("AWS_ENDPOINT_URL", DEAD_ENDPOINT, "Check AWS_ENDPOINT_URL"),

@@ -58,10 +58,26 @@ class S3ReplyError(StorageError):
         super().__init__(message or f"{status} {code}".strip())
         # `status` is the HTTP status, or 0 if no reply came. `code` is S3's error code, such as "NoSuchKey", or "".
         self.status, self.code = status, code
+        # True if the request was sent more than once, so that one attempt may have met the effect of another.
+        self.is_repeated = False
 
     @property
     def is_no_such_key(self) -> bool:
         return (self.status, self.code) == (HTTPStatus.NOT_FOUND, "NoSuchKey")
+
+    @property
+    def is_answer(self) -> bool:
+        """Whether the reply tells if the object exists."""
+        exists = self.status in (HTTPStatus.PRECONDITION_FAILED, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
+        return exists or self.is_no_such_key
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the same request may succeed in a moment."""
+        if self.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            return self.status != HTTPStatus.NOT_IMPLEMENTED
+        has_no_reply = not self.status and not self.code
+        return has_no_reply or self.status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 class BucketRequests(Protocol):
@@ -93,7 +109,7 @@ class BucketStore:
         self._requests, self._url, self._pause, self._host = requests, url, pause, host
         self._has_checksum = True
 
-    def put_new(self, name: str, data: bytes) -> bool:
+    def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
         with self._explained("writing", name):
             pauses_s = iter(_CONFLICT_PAUSES_S)
             while True:
@@ -101,7 +117,7 @@ class BucketStore:
                     self._put(name, data)
                 except S3ReplyError as error:
                     if error.status == HTTPStatus.PRECONDITION_FAILED:
-                        return False
+                        return if_unsure and error.is_repeated
                     if error.status != HTTPStatus.CONFLICT or (pause_s := next(pauses_s, None)) is None:
                         raise
                 else:

@@ -6,7 +6,8 @@ AWS_REGION and AWS_ENDPOINT_URL. Objects are small enough (backup/objects.py) to
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
@@ -18,12 +19,10 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from raftpay.backup.stores.bucket import NOT_S3, S3ReplyError
-from raftpay.backup.stores.hedging import HedgedRequests
-from raftpay.backup.stores.threads import parallel_map
+from raftpay.backup.stores.repeats import AnswerTimes, RepeatedRequest
 from raftpay.errors import ConfigError
 
 if TYPE_CHECKING:
-    from obstore import ObjectMeta
     from obstore.store import ClientConfig, S3Config
 
 # A request times out after this many seconds, which is enough for an object of 8 MiB over a slow link.
@@ -33,15 +32,13 @@ _CONNECT_TIMEOUT_S: Final = 5
 # while they are being transmitted.
 _READ_TIMEOUT: Final = "4s"
 _SMALL_BYTES_MAX: Final = 256 << 10
-# Retries start only within this many seconds of the first attempt. That allows one retry after a read timeout of 4 s.
-_RETRY_TIMEOUT_S: Final = 6
-_RETRIES_MAX: Final = 2
 _PAGE_KEYS: Final = 1000
 _ALL_KEYS: Final = 1 << 40
 _REASON_CHARACTERS_MAX: Final = 300
 _BUCKET: Final = re.compile(r"[A-Za-z0-9._:-]+")
+# The path may have any printable ASCII character but <, > and `, with which the library cannot make a URL.
 _ENDPOINT: Final = re.compile(
-    r"https?://(?:[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]+))?(?:/[!-~]*)?", re.ASCII | re.IGNORECASE
+    r"https?://(?:[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]+))?(?:/[!-;=?-_a-~]*)?", re.ASCII | re.IGNORECASE
 )
 _ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
 _PORT_MAX: Final = 65_535
@@ -77,50 +74,54 @@ class S3Requests:
         self._bucket, self._prefix = bucket, prefix
         self._clients: dict[tuple[bool, bool], S3Store] = {}
         self._usual = self._client(is_large=False, has_checksum=True)
-        self._puts = HedgedRequests(is_collision=lambda error: _failure(error).status == HTTPStatus.CONFLICT)
-        self._gets = HedgedRequests()
-        self._listings = HedgedRequests()
+        self._puts = AnswerTimes()
+        self._gets = AnswerTimes()
+        self._listings = AnswerTimes()
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
         is_large = len(data) > _SMALL_BYTES_MAX
         client = self._client(is_large=is_large, has_checksum=has_checksum)
-        # A repeated write is safe, as no object is replaced. If it is the one that loses, the store answers 412 or 409.
-        create = partial(obstore.put, client, name, data, mode="create")
-        try:
-            _send(create, None if is_large else self._puts)
-        except S3ReplyError as error:
-            # Retry a small write that timed out, which obstore does not do.
-            if is_large or _TIMED_OUT not in str(error):
-                raise
-            _send(create, self._puts)
+        # A repeated write is safe, because no object is replaced.
+        _send(partial(obstore.put, client, name, data, mode="create"), None if is_large else self._puts)
 
     def get(self, name: str) -> bytes:
-        # Only the wait for the reply's header is hedged, because a large body takes long in any case.
-        found = _send(lambda: obstore.get(self._usual, name), self._gets)
-        return _send(lambda: _body(found))
+        request = RepeatedRequest[bytes](self._gets)
+
+        def attempt() -> bytes:
+            with _library_errors():
+                found = obstore.get(self._usual, name)
+                request.note_reply()
+                return _body(found)
+
+        return request.send(attempt)
 
     def peek(self, name: str) -> None:
         try:
             _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})), self._gets)
         except S3ReplyError as error:
             # Fall back to reading the whole object if it is empty, or if the server does not support range requests.
-            if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and _NO_RANGE not in str(error):
+            if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                 raise
             self.get(name)
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
         # A directory bucket (S3 Express) lists names unsorted, so all names are fetched as a single page.
         size = _ALL_KEYS if self._bucket.endswith(("--x-s3", "--xa-s3")) else _PAGE_KEYS
+        while True:
+            page = _send(partial(self._page, folder, after, size), self._listings)
+            yield dict(page)
+            if len(page) < size:
+                return
+            after = page[-1][0].removeprefix(f"{folder}/")
+
+    def _page(self, folder: str, after: str, size: int) -> list[tuple[str, int]]:
+        """List one page. Each has a listing of its own, because the library's stream cannot repeat a request."""
         offset = f"{folder}/{_start(after)}" if after else None
-
-        def begin() -> tuple[Iterator["Sequence[ObjectMeta]"], "Sequence[ObjectMeta] | None"]:
-            stream = obstore.list(self._usual, folder, offset=offset, chunk_size=size)
-            return stream, next(stream, None)
-
-        stream, page = _send(begin, self._listings)
-        while page:
-            yield {each["path"]: each["size"] for each in page}
-            page = _send(lambda: next(stream, None))
+        for page in obstore.list(self._usual, folder, offset=offset, chunk_size=size):
+            # A store that ignores the offset sends the earlier pages first.
+            if any(each["path"] > f"{folder}/{after}" for each in page):
+                return [(each["path"], each["size"]) for each in page]
+        return []
 
     def delete(self, name: str) -> None:
         _send(lambda: obstore.delete(self._usual, name))
@@ -139,14 +140,15 @@ class S3Requests:
             if has_checksum and "AWS_CHECKSUM_ALGORITHM" not in os.environ:
                 config["checksum_algorithm"] = "SHA256"
             try:
-                self._clients[is_large, has_checksum] = S3Store(
-                    self._bucket,
-                    prefix=self._prefix or None,
-                    config=config,
-                    client_options=options,
-                    retry_config={"max_retries": _RETRIES_MAX, "retry_timeout": timedelta(seconds=_RETRY_TIMEOUT_S)},
-                )
-            except (BaseError, ValueError) as error:
+                with _library_errors():
+                    self._clients[is_large, has_checksum] = S3Store(
+                        self._bucket,
+                        prefix=self._prefix or None,
+                        config=config,
+                        client_options=options,
+                        retry_config={"max_retries": 0},
+                    )
+            except (S3ReplyError, ValueError) as error:
                 raise ConfigError(
                     f"s3://{self._bucket}/{self._prefix}: {_failure(error)}. Check the URL and the AWS_* variables"
                 ) from error
@@ -195,22 +197,42 @@ def _body(found: "obstore.GetResult") -> bytes:
     return bytes(found.bytes())
 
 
-def _send(request: Callable[[], _Answer], hedged: HedgedRequests | None = None) -> _Answer:
-    """Run an S3 request on another thread and return its result, because obstore ignores Ctrl-C while it waits."""
+def _send(request: Callable[[], _Answer], times: AnswerTimes | None = None) -> _Answer:
+    def attempt() -> _Answer:
+        with _library_errors():
+            return request()
+
+    return RepeatedRequest[_Answer](times).send(attempt)
+
+
+@contextmanager
+def _library_errors() -> Iterator[None]:
+    """Turn the library's errors and panics into S3ReplyError."""
     try:
-        return parallel_map(lambda _: request(), [None])[0] if hedged is None else hedged.send(request)
+        yield
     except (BaseError, OSError) as error:
         raise _failure(error) from error
+    except BaseException as error:
+        # A panic in Rust is no Exception, and its class cannot be imported.
+        if type(error).__name__ != "PanicException":
+            raise
+        message = f"the S3 library has failed: {error}. A malformed AWS_* variable can cause that"
+        raise S3ReplyError(0, "LibraryPanic", message) from error
 
 
 def _failure(error: Exception) -> S3ReplyError:
-    """Convert an obstore exception into an S3ReplyError with the status, the error code and a short message."""
+    """Convert an obstore exception into an S3ReplyError with the status, the error code and a short message.
+
+    The library's errors have no fields, so this is the one place that reads their text.
+    """
     report = str(error)
     reason = " ".join(report.partition("\n\n")[0].split())
     if found := _NOT_DELETED.search(reason):
         return S3ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
     if _NO_REGION in reason:
         return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
+    if _NO_RANGE in reason:
+        return S3ReplyError(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, message=reason)
     # Ignore the HTTP status if it was the request for credentials that failed: that reply did not come from S3.
     if (found := _REPLY.search(report)) and "/latest/api/token" not in reason:
         code, message = (_element(found[3], tag) for tag in ("Code", "Message"))

@@ -47,11 +47,11 @@ class ObjectStore(Protocol):
     uploads. Calls to a mounted folder may hang forever.
     """
 
-    def put_new(self, name: str, data: bytes) -> bool:
+    def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
         """Store an object durably, unless an object with that name exists. Returns whether this call created it.
 
-        False is also possible if this call created the object, lost the reply, and retried. Read the object to tell who
-        wrote it. After an error, the object may or may not exist.
+        If a repeated request finds the object, the first one may have created it. `if_unsure` is returned then, and
+        only the content tells who wrote it. After an error, the object may or may not exist.
         """
 
     def get(self, name: str) -> bytes | None:
@@ -95,7 +95,7 @@ class FolderStore:
     def __init__(self, root: Path) -> None:
         self._root, self._disk = root, RealDisk(root)
 
-    def put_new(self, name: str, data: bytes) -> bool:
+    def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
         with self._mapped(f"writing {name}"):
             is_new = not _is_file(self._root / name) and self._create(name, data)
             # Sync the folders even if another writer created the object, because that writer may have been killed
@@ -365,8 +365,8 @@ def check_put_new(store: ObjectStore) -> None:
     """Raise ConfigError if the store lets several writers create the same object. The test leaves one small object."""
     writers = 1 if store.has(_PROBE) else _RIVALS
     # `created` may be 0 in a correct store: another node may have been faster, or the winner's reply may be lost.
-    created = sum(parallel_map(lambda _: store.put_new(_PROBE, b"probe"), range(writers)))
-    if created:
+    created = _race(store) if writers > 1 else int(store.put_new(_PROBE, b"probe"))
+    if created or writers > 1:
         created += store.put_new(_PROBE, b"probe")
     if created > 1:
         # The store may overwrite only when writers race. Remove the test object, because the next check races its
@@ -379,6 +379,21 @@ def check_put_new(store: ObjectStore) -> None:
             "store ignores `If-None-Match: *`, so two nodes could replace each other's backups: upgrade it, or use "
             "another"
         )
+
+
+def _race(store: ObjectStore) -> int:
+    """Let several writers create the test object at once, and return how many are told that they have."""
+
+    def write(_: int) -> bool:
+        try:
+            return store.put_new(_PROBE, b"probe")
+        except StorageError:
+            # A store may turn the losers away with an error, as R2 does with 429.
+            if not store.has(_PROBE):
+                raise
+            return False
+
+    return sum(parallel_map(write, range(_RIVALS)))
 
 
 def part_name(now_ns: int, writer: str) -> str:

@@ -43,7 +43,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
     if (mapper := _mapper.get()) is not None:
         return mapper(work, items)
     results: dict[int, _Result] = {}
-    errors: list[Exception] = []
+    errors: list[BaseException] = []
     places = iter(range(len(items)))
 
     def run() -> None:
@@ -52,7 +52,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
                 if errors:
                     return
                 results[place] = work(items[place])
-        except Exception as error:  # noqa: BLE001  the calling thread raises the error again
+        except BaseException as error:  # noqa: BLE001  the calling thread raises the error again
             errors.append(error)
 
     threads = [threading.Thread(target=run, daemon=True) for _ in range(min(THREADS, len(items)))]
