@@ -115,6 +115,10 @@ class BackupLog:
         self._store, self._unchained = store, f"log-{cluster_id}-{bootstrap_id:x}"
         self._chained, self._tail = f"{self._unchained}.2", f"{self._unchained}.tail"
 
+    @property
+    def folders(self) -> tuple[str, ...]:
+        return self._unchained, self._chained, self._tail
+
     def prefix(self, first: int, last: int, time_ns: int, *, before: str, after: str, is_tail: bool = False) -> str:
         """Return the object name for a new block, without the content hash that ends the name."""
         folder = self._tail if is_tail else self._chained

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
-from raftpay.backup.stores.store import ObjectStore
+from raftpay.backup.stores.store import ObjectStore, get_expected
 from raftpay.errors import CorruptionError
 
 PIECE_BYTES: Final = 8 << 20
@@ -87,7 +87,7 @@ class BackupObjects:
         return data
 
     def _get(self, name: str) -> bytes:
-        data = self.store.get(name)
+        data = get_expected(self.store, name)
         if data is None:
             raise CorruptionError(f"{name} is missing from the backup")
         return data

@@ -21,6 +21,7 @@ anything to the ledger. Objects with names of any other form belong to somebody 
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice, takewhile
 from pathlib import Path
@@ -54,11 +55,11 @@ from raftpay.backup.environment import REAL_ENVIRONMENT, BackupEnvironment
 from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
 from raftpay.backup.objects import BackupObjects
 from raftpay.backup.state_list import StateList
-from raftpay.backup.stores.store import ObjectStore, check_put_new
+from raftpay.backup.stores.store import PARTS, ObjectStore, check_put_new
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.backup.table_objects import TableObjects
-from raftpay.backup.takeover_records import successor_chain
-from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
+from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord, arming_folder, successor_chain
+from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected, StorageError
 from raftpay.storage.journal import Entry
 from raftpay.storage.overlay import file_in_memory
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
@@ -116,6 +117,21 @@ class BackupRepository:
                 f"and this one would be for {own.decode()}. Name their key file under [backup] in the cluster file. "
                 f"If nothing has been backed up there yet, remove {KEY}"
             )
+
+    def mark_ends(self, cluster_id: str, *bootstrap_ids: int) -> None:
+        """Mark the end of every folder of these clusters, so that a listing of it can prove an absence."""
+        folders = [STATES, HISTORY, PARTS, arming_folder(cluster_id)]
+        for bootstrap_id in bootstrap_ids:
+            key = cluster_id, bootstrap_id
+            folders += [*self.log(*key).folders, snapshots_folder(*key), self.tables(*key).folder, _verified(*key)]
+            folders += [SuccessorRecord(self.store, *key).folder, TrustRecord(self.store, *key).folder]
+        self.store.mark_ends(folders)
+
+    def try_mark_all_ends(self, cluster_id: str) -> None:
+        """Mark the folders that earlier releases have written, before a recovery. The store may be read-only."""
+        with suppress(StorageError):
+            if found := [bootstrap_id for name, bootstrap_id in self._bootstrap_ids() if name == cluster_id]:
+                self.mark_ends(cluster_id, *found)
 
     def _has_signed(self) -> bool:
         """Return whether this writer's key has signed existing backups, judging by the first few saved states."""
@@ -383,7 +399,7 @@ class BackupRepository:
         After several takeovers, this is the first successor that has a backup `here`, or else the last successor.
         """
         try:
-            _, *later = successor_chain(self.store, cluster_id, bootstrap_id)
+            _, *later = successor_chain(self.store, cluster_id, bootstrap_id, is_confirmed=True)
         except CorruptionError as error:
             self.damage[f"end-{cluster_id}-{bootstrap_id:x}"] = str(error)
             return DAMAGED_SUCCESSOR

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raftpay.backup.catalog import PAGE_NAMES, SnapshotObject, list_paged
+from raftpay.backup.catalog import PAGE_NAMES, SnapshotObject
 from raftpay.backup.objects import PIECE, BackupObjects
 from raftpay.backup.stores.store import ObjectStore
 from raftpay.backup.stores.threads import parallel_map
@@ -43,7 +43,7 @@ class TableObjects:
     """The replaceable table files in the backup of one bootstrapped cluster. Digests are in hex."""
 
     def __init__(self, objects: BackupObjects, cluster_id: str, bootstrap_id: int) -> None:
-        self._objects, self._store, self._folder = objects, objects.store, f"tables-{cluster_id}-{bootstrap_id:x}"
+        self._objects, self._store, self.folder = objects, objects.store, f"tables-{cluster_id}-{bootstrap_id:x}"
 
     def used_by(self, snapshot: SnapshotObject) -> dict[str, str]:
         """Return the object name of each file of the snapshot, by digest. Raises CorruptionError for a bad record."""
@@ -78,8 +78,8 @@ class TableObjects:
 
     def sizes(self) -> dict[str, int]:
         """Return the size in bytes of every record, and of every piece of an object, by name."""
-        found = list_paged(self._store, self._folder)
-        return {f"{self._folder}/{name}": size for name, size in found if _OBJECT.fullmatch(name)}
+        found = self._store.scan(self.folder)
+        return {f"{self.folder}/{name}": size for name, size in found if _OBJECT.fullmatch(name)}
 
     def obsolete(self, base: int) -> dict[str, int]:
         """Return the size in bytes of each piece and record that no snapshot from entry `base` on needs.
@@ -99,7 +99,7 @@ class TableObjects:
 
     def _path(self, name: str) -> str:
         """Return the whole name of an object or record. No folder on the way has more than a thousand subfolders."""
-        return f"{self._folder}/{name[:11]}/{name[11:14]}/{name[14:17]}/{name[17:20]}/{name}"
+        return f"{self.folder}/{name[:11]}/{name[11:14]}/{name[14:17]}/{name[17:20]}/{name}"
 
     def _records(self, snapshot: SnapshotObject) -> list[str]:
         prefix = self._path(_record_prefix(snapshot))

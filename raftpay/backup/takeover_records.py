@@ -69,25 +69,40 @@ class SuccessorRecord:
     """Reads and writes one cluster's successor and leases in the backup target. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
-        self._store, self._folder = store, f"end-{cluster_id}-{bootstrap_id:x}"
+        self._store, self.folder = store, f"end-{cluster_id}-{bootstrap_id:x}"
 
     def claim(self, successor: int) -> None:
         """Record the cluster with this bootstrap id as the successor, unless a successor is recorded already."""
-        self._store.put_new(f"{self._folder}/{_SUCCESSOR}", with_checksum(f"{successor:x}".encode()))
+        self._store.put_new(f"{self.folder}/{_SUCCESSOR}", with_checksum(f"{successor:x}".encode()))
 
     def successor(self) -> int:
         """Return the successor's bootstrap id, or 0 for none. Raises CorruptionError if the record is damaged."""
-        found = self._store.get(f"{self._folder}/{_SUCCESSOR}")
+        found = self._store.get(f"{self.folder}/{_SUCCESSOR}")
         if found is None:
             return 0
         name = found.partition(b" ")[0]
         if found != with_checksum(name):
             raise CorruptionError(
-                f"{self._folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
+                f"{self.folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
                 "ledger. Use that cluster or its backup (`raftpay backup list`). Remove the object only if all nodes "
                 "of both clusters are permanently stopped"
             )
         return int(name, 16)
+
+    def confirmed_successor(self) -> int:
+        """Return the successor's bootstrap id, or 0 if neither a read nor a listing shows one."""
+        return self._look()[1]
+
+    def _look(self) -> tuple[Collection[str], int]:
+        """Return the names in the folder, and the successor's bootstrap id or 0."""
+        names, successor = both(partial(self._store.list, self.folder), self.successor)
+        # It may have been recorded between the two requests.
+        if _SUCCESSOR in names and not (successor := successor or self.successor()):
+            raise self._contradiction()
+        return names, successor
+
+    def _contradiction(self) -> StorageError:
+        return StorageError(f"the backup target gives contradictory answers about {self.folder}")
 
     def watch(self, lease_s: float) -> int:
         """Record the lease length in the target if it is missing, and return the successor's bootstrap id, or 0.
@@ -96,15 +111,12 @@ class SuccessorRecord:
         successor will see the lease.
         """
         lease = f"lease-{lease_s:g}"
-        look = partial(both, partial(self._store.list, self._folder), self.successor)
-        names, successor = look()
+        names, successor = self._look()
         if lease not in names:
-            self._store.put_new(f"{self._folder}/{lease}", b"")
-            names, successor = look()
-        if _SUCCESSOR in names and not successor:
-            successor = self.successor()  # It may have been recorded between the two requests.
-        if not successor and (_SUCCESSOR in names or lease not in names):
-            raise StorageError(f"the backup target gives contradictory answers about {self._folder}")
+            self._store.put_new(f"{self.folder}/{lease}", b"")
+            names, successor = self._look()
+        if not successor and lease not in names:
+            raise self._contradiction()
         return successor
 
     def leases_s(self) -> list[float]:
@@ -112,7 +124,7 @@ class SuccessorRecord:
         return self.promises().leases_s
 
     def promises(self) -> Promises:
-        return _promises_in(self._store.list(self._folder))
+        return _promises_in(self._store.list(self.folder))
 
     def leader_place(self, url: str) -> str:
         """Return the location whose marker a leader needs to release entries. It is the same on every machine."""
@@ -123,15 +135,15 @@ class SuccessorRecord:
         return self._place(url, self._store.endpoint_host())
 
     def _place(self, url: str, host: str) -> str:
-        location = self._store.folder_identity(self._folder) or url.rstrip("/")
+        location = self._store.folder_identity(self.folder) or url.rstrip("/")
         return hashlib.sha256(f"{location} {host}".rstrip().encode()).hexdigest()[:16]
 
     def mark_synchronous(self, term: int, url: str) -> None:
-        if self._store.folder_identity(self._folder):
+        if self._store.folder_identity(self.folder):
             # A folder's inode is final only once it has a file, because another writer may replace an empty folder.
-            self._store.put_new(f"{self._folder}/{_ANCHOR}", b"")
+            self._store.put_new(f"{self.folder}/{_ANCHOR}", b"")
         for place in dict.fromkeys((self.successor_place(url), self.leader_place(url))):
-            self._store.put_new(f"{self._folder}/{_marker(term, place)}", b"")
+            self._store.put_new(f"{self.folder}/{_marker(term, place)}", b"")
 
     def may_release(self, seen: Promises, term: int, url: str) -> bool:
         """Return True if the listing `seen` shows no successor, so that any will find the entries stored before it.
@@ -140,21 +152,28 @@ class SuccessorRecord:
         """
         if not seen.has_successor and not seen.is_synchronous(term, self.leader_place(url)):
             raise StorageError(
-                f"this is not the target in which the backup became synchronous: {self._folder} lacks its marker. "
+                f"this is not the target in which the backup became synchronous: {self.folder} lacks its marker. "
                 "Correct [backup] in this node's file. If that target is lost, see `raftpay backup synchronous --help`"
             )
         return not seen.has_successor
 
 
-def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int) -> list[int]:
+def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int, *, is_confirmed: bool = False) -> list[int]:
     """Return `bootstrap_id` followed by its successor, that cluster's successor, and so on.
 
+    With `is_confirmed`, a listing must agree that the last one has no successor.
     Raises StorageError, or CorruptionError if a record is damaged.
     """
     line = [bootstrap_id]
-    while (successor := SuccessorRecord(store, cluster_id, line[-1]).successor()) and successor not in line:
+    read = SuccessorRecord.confirmed_successor if is_confirmed else SuccessorRecord.successor
+    while (successor := read(SuccessorRecord(store, cluster_id, line[-1]))) and successor not in line:
         line.append(successor)
     return line
+
+
+def arming_folder(cluster_id: str) -> str:
+    """Return the folder of the record that arms a standby (failover/auto_promotion.py)."""
+    return f"promotion-{cluster_id}"
 
 
 def with_checksum(name: bytes) -> bytes:
@@ -168,17 +187,17 @@ class TrustRecord:
     """Reads and writes the fingerprint of the CAs that one cluster trusts. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
-        self._store, self._folder = store, f"trust-{cluster_id}-{bootstrap_id:x}"
+        self._store, self.folder = store, f"trust-{cluster_id}-{bootstrap_id:x}"
 
     def note(self, fingerprint: str) -> None:
         number, last = self._last()
         if last != fingerprint:
-            self._store.put_new(f"{self._folder}/{number + 1:010d}-{fingerprint}", b"")
+            self._store.put_new(f"{self.folder}/{number + 1:010d}-{fingerprint}", b"")
 
     def differs_from(self, fingerprint: str) -> bool:
         """Return whether the recorded CA fingerprint differs from this one. Returns False if none is recorded."""
         return self._last()[1] not in ("", fingerprint)
 
     def _last(self) -> tuple[int, str]:
-        notes = map(_NOTE.fullmatch, self._store.list(self._folder))
+        notes = map(_NOTE.fullmatch, self._store.list(self.folder))
         return max(((int(note[1]), note[2]) for note in notes if note), default=(0, ""))

@@ -75,6 +75,7 @@ class BackupTarget:
         if not self._may_write:
             open_to_write(self.config.target, self.config.key, self.environment)
             self._may_write = True
+        backups.mark_ends(self.cluster_id, self.replica.raft.bootstrap_id)
         return backups
 
     def check_writable(self) -> None:

@@ -67,6 +67,7 @@ def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], App
 
 def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
     cluster_id, node = read_identity(path)
+    backups.mark_ends(cluster_id, applied.bootstrap_id)
     disk = OverlayDisk(path)
     with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
         snapshots = SnapshotStore.open(disk, cluster_id)

@@ -43,9 +43,9 @@ from msgspec.structs import replace
 from raftpay.backup.catalog import STATES
 from raftpay.backup.environment import BackupEnvironment
 from raftpay.backup.keys import BackupKeys
-from raftpay.backup.stores.store import ObjectStore, open_store, part_name
+from raftpay.backup.stores.store import ObjectStore, get_expected, open_store, part_name
 from raftpay.backup.stores.threads import both
-from raftpay.backup.takeover_records import SuccessorRecord, with_checksum
+from raftpay.backup.takeover_records import SuccessorRecord, arming_folder, with_checksum
 from raftpay.backup.target import READ_BYTES_MAX
 from raftpay.backup.worker import StoreWorker, sleep_unless
 from raftpay.config import MIB, ClusterConfig
@@ -110,7 +110,7 @@ class ArmingRecord:
     """Reads and updates the arming record for one cluster id in the backup target. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str) -> None:
-        self._store, self._folder = store, f"promotion-{cluster_id}"
+        self._store, self._folder = store, arming_folder(cluster_id)
 
     def read(self) -> tuple[int, ArmingState]:
         """Return the number and the content of the current record. Raises CorruptionError if the record is damaged."""
@@ -129,6 +129,9 @@ class ArmingRecord:
         """
         for _ in range(_ATTEMPTS_MAX):
             number = self._last()
+            # A change that finds nothing to do writes nothing, so no conflict would reveal a listing that ended early.
+            while self._store.has(self._name(number + 1)):
+                number += 1
             try:
                 found = self._get(number)
             except CorruptionError:
@@ -150,7 +153,7 @@ class ArmingRecord:
     def _get(self, number: int) -> ArmingState:
         if not number:
             return ArmingState()
-        data = self._store.get(self._name(number)) or b""
+        data = get_expected(self._store, self._name(number)) or b""
         if (text := data.rpartition(b" ")[0]) and data == with_checksum(text):
             try:
                 return msgspec.json.decode(text, type=ArmingState)
@@ -503,6 +506,7 @@ class AutoPromoter:
 
     def _list_signs_of_life(self) -> set[str]:
         origin_id = self._replica.machine.epoch.origin_id
+        self._following.backups.mark_ends(self._cluster_id, origin_id, self._raft.bootstrap_id)
         return set(recent_probes(self._following.backups.store, origin_id, self._clock_ns()))
 
     def _write(self, size_bytes: int) -> None:

@@ -30,6 +30,7 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
         if not store.list(STATES, limit=1):
             raise StorageError(f"{url} has no backup. Is it mounted?")
         succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
+        store.mark_ends([succession.folder])
         if succession.leases_s():
             succession.watch(0.0)
 

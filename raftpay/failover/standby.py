@@ -277,8 +277,10 @@ class StandbyFollower:
         backups = self._open()
         record = SuccessorRecord(backups.store, self._cluster_id, bootstrap_id)
         if is_ready and self._claimed_s is None:
+            # A primary of an earlier release has marked no folder.
+            backups.mark_ends(self._cluster_id, bootstrap_id, own)
             record.claim(own)
-        _, *successors = successor_chain(backups.store, self._cluster_id, bootstrap_id)
+        _, *successors = successor_chain(backups.store, self._cluster_id, bootstrap_id, is_confirmed=True)
         promises = record.promises()
         lease_s = longest_lease_s(backups, self._cluster_id, bootstrap_id, promises)
         return successors[-1] if successors else 0, lease_s, promises, record.successor_place(self._config.source)

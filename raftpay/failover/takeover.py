@@ -168,8 +168,10 @@ class Takeover:
     def _claim(self, predecessor: int, own: int) -> tuple[list[int], float]:
         """Record the bootstrap id `own` as successor. Return the chain of successors, and the lease to wait out."""
         backups, cluster_id = self._target.open(), self._target.cluster_id
+        # A cluster of an earlier release has marked no folder.
+        backups.mark_ends(cluster_id, predecessor, own)
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
-        line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
+        line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id, is_confirmed=True)
         return line, max(
             longest_lease_s(backups, cluster_id, other, SuccessorRecord(backups.store, cluster_id, other).promises())
             for other in line

@@ -165,7 +165,7 @@ class Expiring(FolderStore):
 
     def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
         found = super().list(folder, after=after, limit=limit)
-        if folder == "states":
+        if folder == "states" and not after:
             self.remove(f"states/{next(iter(found))}")
         return found
 

@@ -268,6 +268,7 @@ def test_a_store_that_is_slow_and_fails_gets_three_requests(store, scripted_s3, 
 
 def test_a_later_page_of_a_listing_is_repeated(store, scripted_s3) -> None:
     scripted_s3.objects |= {f"pay/log/{number:04d}-a": b"" for number in range(1100)}
+    scripted_s3.objects["pay/log/zz/.end"] = b""
     scripted_s3.script = lambda _: error(500, "InternalError") if len(scripted_s3.requests) == 2 else None
 
     assert len(store.list("log")) == 1100

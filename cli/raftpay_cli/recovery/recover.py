@@ -15,8 +15,9 @@ import msgspec
 from msgspec.structs import replace
 from rich.table import Table
 
+from raftpay.backup.repository import open_backups
 from raftpay.config import ClusterConfig
-from raftpay.errors import ConfigError, Rejected
+from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.failover.quorum_loss import (
     BackupCheck,
     BackupReach,
@@ -143,8 +144,12 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     planned, config = read_plan(file), settings.cluster()
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
+    targets = [url, *(one.target for one in planned.backups), _configured(settings)]
+    for target in dict.fromkeys(filter(None, targets)):
+        with suppress(ConfigError, StorageError):
+            open_backups(target, None).try_mark_all_ends(config.cluster_id)
     # Check the backups again, because the old cluster may have backed up more since the plan was made.
-    checks = _checks(planned, [url, *(one.target for one in planned.backups), _configured(settings)], identity)
+    checks = _checks(planned, targets, identity)
     for check in obstacles(checks):
         if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_describe_check(check, planned)}")

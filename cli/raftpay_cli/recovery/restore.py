@@ -191,10 +191,13 @@ def _choose_history(args: _RestoreArgs, backups: BackupRepository, config: Clust
         return _history(backups, config.cluster_id, f"{ticket.origin_id:x}")
     if not args.dry_run:
         check_none_runs({node.name: node.client for node in config.nodes.values()})
+    is_recovery = not (args.dry_run or args.is_copy or is_standby)
+    if is_recovery:
+        backups.try_mark_all_ends(config.cluster_id)
     history = _history(backups, config.cluster_id, args.founding)
     if not args.point:
         _check_reaches_end(history, args.url, is_standby=is_standby)
-    if not (args.dry_run or args.is_copy or is_standby):
+    if is_recovery:
         _disarm(args.url, config, history, is_named=args.founding is not None)
     return history
 

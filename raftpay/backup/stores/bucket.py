@@ -2,20 +2,25 @@
 
 1. An object is missing only if the reply is 404 with the code NoSuchKey. Gateways and missing buckets answer 404 too.
 2. An upload has stored the object only if the reply is 200, or 412 (it exists already). After 409 it is retried.
-3. An empty listing is confirmed by a second request, because the S3 library mistakes any web page for an empty listing.
+3. A listing has reached the end of a folder only if it shows the folder's *end marker*, an empty object that sorts
+   last. The S3 library takes any reply with the status 200, such as an error or a web page, for an empty last page.
+   If a read shows that the folder has no marker, a second listing must confirm the end.
 4. Every other reply becomes an error that tells the operator what to do.
 """
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Final, Protocol
 
+from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import StorageError
 
 # One S3 list request returns at most this many names.
 PAGE_NAMES: Final = 1000
+# This sorts after every other name that raftpay writes. It is a hidden file, which all releases leave out of listings.
+END_MARKER: Final = "zz/.end"
 # This object never exists. Reading it must give NoSuchKey, which shows that the server really speaks S3.
 _ABSENT: Final = "parts/absent"
 # An upload is retried after each of these pauses when S3 answers 409 Conflict.
@@ -108,6 +113,8 @@ class BucketStore:
     ) -> None:
         self._requests, self._url, self._pause, self._host = requests, url, pause, host
         self._has_checksum = True
+        # The folders that had an end marker when they were last looked at.
+        self._marked: set[str] = set()
 
     def put_new(self, name: str, data: bytes, *, if_unsure: bool = False) -> bool:
         with self._explained("writing", name):
@@ -157,28 +164,74 @@ class BucketStore:
         return False
 
     def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
-        found, is_empty = dict[str, int](), True
+        return self._list(folder, {}, after, limit)
+
+    def _list(self, folder: str, known: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
+        """List a folder, in which an earlier listing has shown the objects `known`."""
+        found, is_whole = self._list_once(folder, after, limit)
+        # A subfolder has no marker. It holds the files of one snapshot, whose record says if any are missing.
+        if not is_whole and not (found and "/" in folder):
+            found = self._confirm_end(folder, known | found, after, limit)
+        return dict(sorted(found.items())[:limit])
+
+    def _list_once(self, folder: str, after: str, limit: int | None) -> tuple[dict[str, int], bool]:
+        """Return what one listing shows, and whether it has reached the limit or the end marker."""
+        found = dict[str, int]()
+        has_ended = after >= END_MARKER
         with self._explained("listing", folder):
             for page in self._requests.pages(folder, after):
-                is_empty &= not page
                 for whole, size in page.items():
                     name = whole[len(folder) + 1 :]
+                    has_ended |= name == END_MARKER
                     # Skip hidden files, which come along if a backup folder is copied into the bucket.
                     if name > after and "/." not in f"/{name}":
                         found[name] = size
                 if limit is not None and len(found) >= limit:
-                    break
-        if is_empty:
-            self.check()
-        return dict(sorted(found.items())[:limit])
+                    return found, True
+        return found, has_ended
+
+    def _confirm_end(self, folder: str, found: dict[str, int], after: str, limit: int | None) -> dict[str, int]:
+        """Return the whole of a listing that has shown `found` and no end marker, or raise StorageError.
+
+        The rest is listed again. That begins before the last name found, so that a true reply cannot be empty.
+        """
+        has_marker = self.has(f"{folder}/{END_MARKER}")
+        if not has_marker:
+            self._marked.discard(folder)
+        while True:
+            names = sorted(found)
+            more, is_whole = self._list_once(folder, names[-2] if len(names) > 1 else after, limit)
+            found = found | more
+            if is_whole:
+                return found
+            # The last name may have been removed since it was listed.
+            if has_marker or (names and not more and self.has(f"{folder}/{names[-1]}")):
+                raise StorageError(
+                    f"listing {folder} in {self._url}: the reply leaves out objects that exist. The store, or a proxy "
+                    "in front of it, may be sending errors with the status 200. Try again"
+                )
+            if len(more) < PAGE_NAMES:
+                return found
+
+    def mark_ends(self, folders: Iterable[str]) -> None:
+        parallel_map(self._mark_end, [folder for folder in folders if folder not in self._marked])
+
+    def _mark_end(self, folder: str) -> None:
+        name = f"{folder}/{END_MARKER}"
+        if not self.has(name):
+            self.put_new(name, b"")
+        self._marked.add(folder)
 
     def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
+        # Each page begins with the last name of the one before, so that a true reply cannot be empty.
+        overlap = dict[str, int]()
         while True:
-            found = self.list(folder, after=after, limit=PAGE_NAMES)
-            yield from found.items()
+            found = self._list(folder, overlap, after, PAGE_NAMES)
+            yield from (item for item in found.items() if item[0] > max(overlap, default=""))
             if len(found) < PAGE_NAMES:
                 return
-            after = next(reversed(found))
+            *_, after, last = found
+            overlap = {last: found[last]}
 
     def remove(self, name: str) -> None:
         with self._explained("removing", name), _unless_missing():

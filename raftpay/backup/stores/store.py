@@ -12,20 +12,20 @@ import re
 import secrets
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 from urllib.parse import unquote, urlsplit
 
-from raftpay.backup.stores.bucket import BucketStore
+from raftpay.backup.stores.bucket import PAGE_NAMES, BucketStore
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.disk import RealDisk, storage_error
 
 # Files are written in this folder, named by their start time, until they are complete.
-_PARTS: Final = "parts"
+PARTS: Final = "parts"
 _PART: Final = re.compile(r"([0-9]+)-[0-9a-f]+")
 _PART_AGE_MAX_NS: Final = 86_400 * 10**9
 _PARTS_STEP_NS: Final = 7 * _PART_AGE_MAX_NS
@@ -69,6 +69,9 @@ class ObjectStore(Protocol):
 
     def scan(self, folder: str, *, after: str = "") -> Iterator[tuple[str, int]]:
         """Yield what `list` returns without a limit. The store is read as needed, and no part of it twice."""
+
+    def mark_ends(self, folders: Iterable[str]) -> None:
+        """Make sure that from now on no listing of these folders can end early unnoticed. A repeat costs nothing."""
 
     def remove(self, name: str) -> None:
         """Remove an object. Nothing happens if the object does not exist."""
@@ -164,6 +167,9 @@ class FolderStore:
             yield from _walk(f"{self._root}/{folder}/", "", after, None)
             return
         self.check()
+
+    def mark_ends(self, folders: Iterable[str]) -> None:
+        """Do nothing, because a file system reports a listing that fails."""
 
     def remove(self, name: str) -> None:
         with self._mapped(f"removing {name}"):
@@ -361,6 +367,18 @@ def open_store(url: str) -> ObjectStore:
     return store
 
 
+def get_expected(store: ObjectStore, name: str) -> bytes | None:
+    """Read an object that should exist. Returns None only if a listing lacks it too. Raises StorageError."""
+    if (data := store.get(name)) is not None:
+        return data
+    folder, _, path = name.partition("/")
+    if path not in store.list(folder, after=path[:-1], limit=PAGE_NAMES):
+        return None
+    if (data := store.get(name)) is None:
+        raise StorageError(f"the store lists {name}, but says that it is missing when it is read. Try again")
+    return data
+
+
 def check_put_new(store: ObjectStore) -> None:
     """Raise ConfigError if the store lets several writers create the same object. The test leaves one small object."""
     writers = 1 if store.has(_PROBE) else _RIVALS
@@ -398,26 +416,26 @@ def _race(store: ObjectStore) -> int:
 
 def part_name(now_ns: int, writer: str) -> str:
     """Return the name for a temporary object. `writer` is a hexadecimal string that identifies the writer."""
-    return f"{_PARTS}/{now_ns}-{writer}"
+    return f"{PARTS}/{now_ns}-{writer}"
 
 
 def parts_written_by(store: ObjectStore, writer: str, *, since_ns: int) -> list[str]:
-    return [name for name in store.list(_PARTS, after=str(since_ns)) if name.endswith(f"-{writer}")]
+    return [name for name in store.list(PARTS, after=str(since_ns)) if name.endswith(f"-{writer}")]
 
 
 def abandoned_parts(store: ObjectStore, now_ns: int) -> list[str]:
     """Return the temporary objects that are more than a day old, which probes and killed writers have left behind."""
     parts = filter(None, map(_PART.fullmatch, _list_parts(store, now_ns)))
-    return [f"{_PARTS}/{part[0]}" for part in parts if int(part[1]) < now_ns - _PART_AGE_MAX_NS]
+    return [f"{PARTS}/{part[0]}" for part in parts if int(part[1]) < now_ns - _PART_AGE_MAX_NS]
 
 
 def _list_parts(store: ObjectStore, now_ns: int) -> dict[str, int]:
     """List the temporary objects. In a bucket, go back only until a step finds none, to avoid delete markers."""
     if not isinstance(store, BucketStore):
-        return store.list(_PARTS)
+        return store.list(PARTS)
     found: dict[str, int] = {}
     for since_ns in range(now_ns - _PART_AGE_MAX_NS - _PARTS_STEP_NS, 0, -_PARTS_STEP_NS):
-        more = store.list(_PARTS, after=str(since_ns))
+        more = store.list(PARTS, after=str(since_ns))
         if more.keys() <= found.keys():
             break
         found = more

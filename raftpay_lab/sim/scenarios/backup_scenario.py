@@ -56,7 +56,7 @@ SHIPPER: Final = "the node that ships"
 # These are the name prefixes of each kind of object in the backup store.
 BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES = "log-", "states/", "snapshots-", "history/", "end-"
 TABLES: Final = "tables-"
-_NEVER_LOST: Final = re.compile(r"/heir$|/synchronous-|\.tail/")
+_NEVER_LOST: Final = re.compile(r"/heir$|/synchronous-|\.tail/|/\.end$")
 _CUTS: Final = (
     StoreCondition.AWAY,
     StoreCondition.GATEWAY,
@@ -135,6 +135,8 @@ class BackupScenario:
     is_by_host: bool = False
     # Whether the successor is restored without its history, and fetches that from the store while it runs.
     is_lazy: bool = False
+    # For this long after its claim, the successor's listings of the log's tail have an error inside a 200.
+    tail_unlisted_s: float = 0.0
 
     @property
     def has_standby(self) -> bool:
@@ -174,6 +176,7 @@ def draw_scenario(seed: int, *, is_synchronous: bool = False) -> BackupScenario 
         suspend=rng.choice([None, None, None, *SuspendKind]),
         is_by_host=rng.random() < 0.4,
         is_lazy=rng.random() < 0.4 and not is_kept,
+        tail_unlisted_s=rng.choice([0.0, 0.0, 2 * LEASE_S]),
     )
 
 
@@ -271,6 +274,7 @@ class SimBackup:
         self._routes.append(
             StoreRoute(self._schedule, rng, self._buckets, healthy_weight=weight, clock=self.request_clock)
         )
+        self._routes[-1].tail_unlisted_s = self.scenario.tail_unlisted_s
         return self._routes[-1]
 
     def stop_faults(self) -> None:
@@ -282,7 +286,7 @@ class SimBackup:
         """Delete objects whose names start with `kind`: a random one, the newest, or all of them.
 
         Objects that match _NEVER_LOST are kept, because raftpay's guarantees depend on them. They are the record of a
-        takeover, and the marker and log tail of a synchronous backup.
+        takeover, the marker and log tail of a synchronous backup, and the end markers that expose a wrong listing.
         """
         kinds = (kind, TABLES) if kind == SNAPSHOTS else kind
         names = [name for name in self.objects if name.startswith(kinds) and not _NEVER_LOST.search(name)]

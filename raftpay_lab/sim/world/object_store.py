@@ -28,6 +28,8 @@ SLOW_S: Final = (0.2, 2.0)
 LATE_S: Final = 3.0
 # While the store is flaky, this fraction of the requests fails.
 FLAKY_SHARE: Final = 0.2
+# While listings have errors inside, this fraction of their pages does.
+WRONG_PAGE_SHARE: Final = 0.7
 # A page of a listing has this many keys, far fewer than S3's thousand, so that listings span several pages.
 PAGE_KEYS: Final = 16
 # A full store still accepts objects up to this size, so a standby can record its promotion but no log block fits.
@@ -49,6 +51,7 @@ class StoreCondition(Enum):
     GATEWAY = "a gateway's 404, to every request"
     NO_BUCKET = "404 NoSuchBucket"
     WELCOME_PAGE = "a web server's 200, which the library reads as an empty listing"
+    ERROR_IN_LISTING = "200 with an error inside to most pages of listings, which the library reads as their end"
     CONFLICTS = "409 to writes, and stores nothing"
     STORED_BUT_500 = "500 to writes that it has stored; the library's retry then gets 412"
     FLAKY = "well, but now and then in any of these ways"
@@ -65,7 +68,7 @@ OUTAGES: Final = {
     StoreCondition.WELCOME_PAGE: (HTTPStatus.OK, ""),
 }
 _SLOW: Final = (StoreCondition.SLOW, StoreCondition.AWAY, StoreCondition.LOSING_ANSWERS)
-_FLAKES: Final = (*OUTAGES, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_500)
+_FLAKES: Final = (*OUTAGES, StoreCondition.ERROR_IN_LISTING, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_500)
 
 
 _Item = TypeVar("_Item")
@@ -117,6 +120,9 @@ class StoreRoute:
         self.is_sound = not healthy_weight
         # The lasting outages, keyed by the name of the affected node or by EVERYONE.
         self.cuts: dict[str, StoreCondition] = {}
+        # For this long after this cluster has claimed a ledger, every listing of a log's tail has an error inside.
+        self.tail_unlisted_s = 0.0
+        self.tail_unlisted_until_s = 0.0
         # The names of the objects that this cluster has tried to write or remove.
         self.changes: list[str] = []
 
@@ -170,6 +176,8 @@ class SimRequests:
             raise S3ReplyError(HTTPStatus.INSUFFICIENT_STORAGE, "StorageFull")
         is_new = name not in self._objects
         self._objects.setdefault(name, data)
+        if is_new and name.endswith("/heir"):
+            route.tail_unlisted_until_s = route.schedule.now_s + route.tail_unlisted_s
         if condition is StoreCondition.STORED_BUT_500 and route.rng.random() < 0.5:
             raise S3ReplyError(HTTPStatus.INTERNAL_SERVER_ERROR, "InternalError")
         if condition is StoreCondition.STORED_BUT_500 or not is_new:
@@ -185,15 +193,23 @@ class SimRequests:
         self.get(name)
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
-        # A wrong server returns a listing that looks empty. Check the lasting condition rather than `_condition`,
-        # because a flaky store must not do this for single requests.
-        if self._route.condition(self._name) is StoreCondition.WELCOME_PAGE:
-            return
         prefix = f"{folder}/"
         names = sorted(name for name in self._objects if name.startswith(prefix) and name > prefix + after)
         for first in range(0, len(names) or 1, PAGE_KEYS):
-            _check(self._condition())
+            condition = self._condition()
+            if self._is_read_as_end(condition, folder):
+                return
+            _check(condition)
             yield {name: len(self._objects[name]) for name in names[first : first + PAGE_KEYS]}
+
+    def _is_read_as_end(self, condition: StoreCondition, folder: str) -> bool:
+        """Return whether the library takes the reply for an empty last page."""
+        route = self._route
+        if route.schedule.now_s < route.tail_unlisted_until_s and folder.endswith(".tail"):
+            return True
+        if condition is StoreCondition.ERROR_IN_LISTING:
+            return route.rng.random() < WRONG_PAGE_SHARE
+        return condition is StoreCondition.WELCOME_PAGE
 
     def delete(self, name: str) -> None:
         self._route.changes.append(name)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftpay.backup.stores.bucket import S3ReplyError
+from raftpay.backup.stores.bucket import END_MARKER, S3ReplyError
 from raftpay.errors import StorageError
 from raftpay_lab.sim.scenarios.backup_scenario import (
     BLOCKS,
@@ -81,7 +81,7 @@ def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(
         assert not simulation.workload.is_done
         simulation.cluster.switch_off()
         stopped_s = simulation.schedule.now_s
-        for name in sorted(name for name in objects if name.startswith(BLOCKS))[:-1]:
+        for name in sorted(name for name in objects if name.startswith(BLOCKS) and not name.endswith(END_MARKER))[:-1]:
             del objects[name]
 
         simulation.cluster.switch_on()

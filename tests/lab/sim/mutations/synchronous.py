@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftpay.backup.catalog import BackupLog
+from raftpay.backup.stores.bucket import BucketStore
 from raftpay.backup.tail_shipper import TailShipper
 from raftpay.backup.takeover_records import SuccessorRecord
 from raftpay.errors import StorageError
@@ -75,6 +76,15 @@ MUTANTS: Final = (
         (Returns(BackupLog.tail, (), within=BackupLog.with_tail),),
         faults=("none",),
         scenario=scenario(ScenarioEnding.PROMOTION, is_stopped=True),
+        violation=_LOST,
+    ),
+    Mutant(
+        "listing-shows-its-end",
+        "synchronous",
+        "no folder has an end marker, so lasting errors with the status 200 pass for an empty tail",
+        (Returns(BucketStore.mark_ends, None),),
+        faults=("none",),
+        scenario=scenario(ScenarioEnding.PROMOTION, is_stopped=True, tail_unlisted_s=2 * LEASE_S),
         violation=_LOST,
     ),
 )
