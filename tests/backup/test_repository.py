@@ -111,7 +111,7 @@ def test_the_ledger_after_any_entry_is_that_of_a_replay_to_it(
         back_up(index)
     history = backups.history(CLUSTER)
 
-    for index in (SNAPSHOT_AT, LAST, *random.sample(range(2, LAST), 4)):
+    for index in (SNAPSHOT_AT, LAST, *random.Random(0).sample(range(2, LAST), 4)):
         with rebuild_ledger(backups, history.recipe(index), tmp_path, SIZES) as state:
             assert (index, state.replica.ledger.state_digest()) == (index, digests[index])
     assert not list(tmp_path.glob("raftpay-*"))
@@ -141,11 +141,14 @@ def test_every_flipped_bit_and_missing_object_is_refused(
 ) -> None:
     back_up(LAST)
     config = cluster(tmp_path)
-    # All of them are needed; a bit anywhere in each, and each lost as a whole.
-    for file in sorted(file for file in target.glob("[hls]*-*/**/*") if file.is_file()):
+    dice = random.Random(0)
+    files = sorted(file for file in target.rglob("*") if file.is_file() and file.parent.name != "states")
+    assert {file.relative_to(target).parts[0].partition("-")[0] for file in files} == {"history", "log", "snapshots"}
+    # A restore needs all of them. Each gets one flipped bit, and is then lost as a whole.
+    for file in files:
         data = file.read_bytes()
         changed = bytearray(data)
-        changed[random.randrange(len(data))] ^= 1 << random.randrange(8)
+        changed[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
 
         file.write_bytes(changed)
         with pytest.raises(StorageError, match=f"{file.name}.* (is damaged|was not signed|is missing)"):
