@@ -6,11 +6,14 @@ every restore needs all of them.
 
 A cluster without saved states is left alone, because it may be uploading its first backup. So a replaced cluster that
 expires as a whole keeps its last state until everything else is gone.
+
+The saved states and the end of the log decide what is obsolete, so nothing is removed without them. Any other listing
+that fails only leaves the rest of its folder for the next run, and is reported at the end.
 """
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Final
 
 from raftpay.backup.catalog import PAGE_NAMES, active_history, contiguous_blocks, reach_of
@@ -18,7 +21,7 @@ from raftpay.backup.repository import BackupHistory, BackupRepository, state_byt
 from raftpay.backup.stores.store import abandoned_parts
 from raftpay.backup.stores.threads import parallel_map
 from raftpay.backup.table_objects import snapshot_index
-from raftpay.errors import StorageError
+from raftpay.errors import FormatVersionError, StorageError
 
 _DAY_NS: Final = 86_400 * 10**9
 # Expiry keeps the small blocks of a synchronous backup for this long, because a running restore may still need them.
@@ -33,46 +36,19 @@ def expire(
 ) -> tuple[int, int]:
     """Remove expired backup objects and abandoned uploads. Returns their count and total size. Raises StorageError."""
     count = size_bytes = 0
-    for step in _steps(backups, cluster_id, keep_days=keep_days, now_ns=now_ns):
+    unlisted: list[StorageError] = []
+    for step in _steps(backups, cluster_id, unlisted, keep_days=keep_days, now_ns=now_ns):
         while page := dict(islice(step, PAGE_NAMES)):
-            count, size_bytes = count + len(page), size_bytes + sum(page.values())
+            count += len(page)
+            size_bytes += sum(page.values())
             if not is_dry_run:
                 remove(backups, page)
-    # List abandoned uploads only after the main removal, because this listing can time out: in a versioned bucket, each
-    # test write of a standby leaves a delete marker in the same folder.
-    try:
-        parts = abandoned_parts(backups.store, now_ns)
-    except StorageError as error:
+    if unlisted:
         raise StorageError(
-            f"{count:,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but unfinished ones "
-            f"could not be listed: {error}. A versioned bucket needs a lifecycle rule that removes delete markers: see "
-            "docs/operate/backups.md"
-        ) from error
-    if not is_dry_run:
-        remove(backups, parts)
-    return count + len(parts), size_bytes
-
-
-def expire_tails(
-    backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
-) -> tuple[int, int]:
-    """Remove the small blocks of a synchronous backup once ordinary blocks have the same entries.
-
-    Returns their count and total size. There may be millions, so they are removed page by page. Call this before
-    `expire`. Raises StorageError.
-    """
-    histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
-    count = size_bytes = 0
-    for history in histories:
-        newest_ns, start = min(now_ns, active_history(histories).last_ns), max(one.start for one in history.states)
-        is_over = history.last_ns < newest_ns - keep_days * _DAY_NS
-        end = reach_of((block for block in history.blocks if not block.is_in_tail), start)
-        tail = backups.log(cluster_id, history.bootstrap_id).whole_tail(backups.oldest_start(history), end)
-        old = takewhile(lambda one: is_over or (one.last <= end and one.time_ns < newest_ns - _TAIL_KEPT_NS), tail)  # noqa: B023  used at once
-        while page := list(islice(old, PAGE_NAMES)):
-            count, size_bytes = count + len(page), size_bytes + sum(block.size_bytes for block in page)
-            if not is_dry_run:
-                remove(backups, [block.name for block in page])
+            f"{count:,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but others could not be "
+            f"listed: {'; '.join(map(str, unlisted))}. A versioned bucket needs a lifecycle rule that removes delete "
+            "markers in all folders: see docs/operate/backups.md"
+        ) from unlisted[0]
     return count, size_bytes
 
 
@@ -81,30 +57,72 @@ def remove(backups: BackupRepository, names: Collection[str]) -> None:
     parallel_map(backups.store.remove, list(names))
 
 
-def _steps(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> Iterator[_Objects]:
-    """Yield the obsolete objects in groups. Each group must be gone before the removal of the next one begins."""
+def _steps(
+    backups: BackupRepository, cluster_id: str, unlisted: list[StorageError], *, keep_days: int, now_ns: int
+) -> Iterator[_Objects]:
+    """Yield the obsolete objects in groups. Each group must be gone before the removal of the next one begins.
+
+    A group ends early if its listing fails. That error is added to `unlisted`.
+    """
     histories = [history for history in backups.histories(cluster_id, is_whole=False) if history.states]
-    if not histories:
-        return
-    # The retention period counts back from the newest backup, not from now. Otherwise the last backups would expire
-    # whenever backing up stalls or a clock runs ahead.
-    last = active_history(histories)
-    oldest_ns = min(now_ns, last.last_ns) - keep_days * _DAY_NS
-    for newest in histories:
+    if histories:
+        # The retention period counts back from the newest backup, not from now. Otherwise the last backups would expire
+        # whenever backing up stalls or a clock runs ahead.
+        newest_ns = min(now_ns, active_history(histories).last_ns)
+        oldest_ns = newest_ns - keep_days * _DAY_NS
+        for history in histories:
+            yield from _cluster_steps(backups, history, unlisted, oldest_ns=oldest_ns, newest_ns=newest_ns)
+    yield _as_far_as_listed(_abandoned(backups, now_ns), unlisted)
+
+
+def _cluster_steps(
+    backups: BackupRepository, newest: BackupHistory, unlisted: list[StorageError], *, oldest_ns: int, newest_ns: int
+) -> Iterator[_Objects]:
+    try:
         history = backups.with_all_states(newest)
-        is_over = newest is not last and history.last_ns < oldest_ns
-        # An interrupted run may have left gaps in the log, so the blocks beyond a gap count too.
-        end = max([history.end, *(block.last for block in history.blocks)])
-        base = end + 1 if is_over else _base(history, oldest_ns)
-        states = [(state.name, state_bytes(state)) for state in history.states if state.start < base]
-        first, final = (states[:-1], states[-1:]) if is_over else (states, [])
-        # The log goes after the files, because a repeated run learns from its end which files are obsolete.
-        yield from (
-            iter(first),
-            _files_before(backups, history, base),
-            _log_before(backups, history, base),
-            iter(final),
-        )
+    except FormatVersionError:
+        raise
+    except StorageError as error:
+        unlisted.append(error)
+        return
+    # This is never true of the active cluster, from whose last backup the period counts.
+    is_over = history.last_ns < oldest_ns
+    # An interrupted run may have left gaps in the log, so the blocks beyond a gap count too.
+    end = max([history.end, *(block.last for block in history.blocks)])
+    base = end + 1 if is_over else _base(history, oldest_ns)
+    states = [(state.name, state_bytes(state)) for state in history.states if state.start < base]
+    earlier_failures = len(unlisted)
+    yield _as_far_as_listed(_old_tail(backups, newest, newest_ns, is_over=is_over), unlisted)
+    yield iter(states[:-1] if is_over else states)
+    yield _as_far_as_listed(_snapshots_before(backups, history, base), unlisted)
+    yield _as_far_as_listed(_tables_before(backups, history, base), unlisted)
+    # The next run finds what is left of a replaced cluster by its last state, and by the end of its log.
+    if not is_over or len(unlisted) == earlier_failures:
+        yield _as_far_as_listed(_log_before(backups, history, base), unlisted)
+    if is_over and len(unlisted) == earlier_failures:
+        yield iter(states[-1:])
+
+
+def _as_far_as_listed(objects: _Objects, unlisted: list[StorageError]) -> _Objects:
+    try:
+        yield from objects
+    except StorageError as error:
+        unlisted.append(error)
+
+
+def _abandoned(backups: BackupRepository, now_ns: int) -> _Objects:
+    for name in abandoned_parts(backups.store, now_ns):
+        yield name, 0
+
+
+def _old_tail(backups: BackupRepository, history: BackupHistory, newest_ns: int, *, is_over: bool) -> _Objects:
+    """Yield the small blocks of a synchronous backup whose entries ordinary blocks have. There may be millions."""
+    start = max(state.start for state in history.states)
+    end = reach_of((block for block in history.blocks if not block.is_in_tail), start)
+    for block in backups.log(history.cluster_id, history.bootstrap_id).whole_tail(backups.oldest_start(history), end):
+        if not is_over and (block.last > end or block.time_ns >= newest_ns - _TAIL_KEPT_NS):
+            return
+        yield block.name, block.size_bytes
 
 
 def _base(history: BackupHistory, oldest_ns: int) -> int:
@@ -114,10 +132,13 @@ def _base(history: BackupHistory, oldest_ns: int) -> int:
     return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
 
 
-def _files_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
-    """Yield the snapshots and table files that are not needed to restore entry `base` or any later entry."""
+def _snapshots_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
+    """Yield the snapshots that are not needed to restore entry `base` or any later entry."""
     sizes = backups.snapshot_sizes(history.cluster_id, history.bootstrap_id)
     yield from ((name, size) for name, size in sizes.items() if snapshot_index(name) < base)
+
+
+def _tables_before(backups: BackupRepository, history: BackupHistory, base: int) -> _Objects:
     yield from backups.tables(history.cluster_id, history.bootstrap_id).obsolete(base).items()
 
 

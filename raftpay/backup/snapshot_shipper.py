@@ -16,7 +16,7 @@ from raftpay.backup.catalog import PAGE_NAMES, LogBlock, gaps, last_fork, link_a
 from raftpay.backup.keys import BackupKeys
 from raftpay.backup.objects import PIECE
 from raftpay.backup.repository import SavedState, SnapshotObject
-from raftpay.backup.retention import expire, expire_tails
+from raftpay.backup.retention import expire
 from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
 from raftpay.backup.upload import incomplete_files, put_files, register_tables, snapshot_files, stored_pieces
 from raftpay.backup.worker import StoreWorker
@@ -353,6 +353,5 @@ class SnapshotShipper:
             return
         # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it.
         now_ns = self._replica.ledger.time
-        await self._expiry.run(lambda: expire_tails(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
         await self._expiry.run(lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
         self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S

@@ -107,4 +107,4 @@ def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_
 
     Removing the objects in this order is safe: the whole period can be restored at any moment.
     """
-    return chain.from_iterable(_steps(backups, cluster_id, keep_days=keep_days, now_ns=now_ns))
+    return chain.from_iterable(_steps(backups, cluster_id, [], keep_days=keep_days, now_ns=now_ns))

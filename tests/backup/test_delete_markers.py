@@ -8,7 +8,7 @@ import pytest
 
 from raftpay.backup import catalog
 from raftpay.backup.repository import BackupRepository
-from raftpay.backup.retention import expire, expire_tails
+from raftpay.backup.retention import expire
 from raftpay.backup.stores.bucket import BucketStore
 from raftpay.backup.stores.store import abandoned_parts, part_name
 from raftpay.errors import Rejected
@@ -40,8 +40,7 @@ class VersionedBucket(SimRequests):
 
 
 def expire_all(backups: BackupRepository, day: int) -> None:
-    for job in (expire_tails, expire):
-        job(backups, KEY[0], keep_days=KEPT_DAYS, now_ns=day * DAY_NS)
+    expire(backups, KEY[0], keep_days=KEPT_DAYS, now_ns=day * DAY_NS)
 
 
 @pytest.fixture

@@ -186,7 +186,7 @@ def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Pa
     (tmp_path / "parts").rmdir()
     (tmp_path / "parts").touch()
 
-    with pytest.raises(StorageError, match="2 obsolete objects were removed, but unfinished ones could not be listed"):
+    with pytest.raises(StorageError, match="2 obsolete objects were removed, but others could not be listed"):
         expire(backups, "pay-1", keep_days=3, now_ns=backups.history(*KEY).last_ns)
 
     assert len(saved_states(backups)) == 1
@@ -202,3 +202,42 @@ def test_a_clock_that_is_ahead_expires_no_more_than_a_right_one(backups):
 
     assert right
     assert ahead == right
+
+
+class WithMarkers(FolderStore):
+    """Listings time out if they begin before entry 100 in a folder whose name has the text `slow`."""
+
+    slow = "no folder"
+
+    def list(self, folder, *, after="", limit=None):
+        if self.slow in folder and after.rpartition("/")[2] < f"{100:020d}":
+            raise StorageError(f"listing {folder}: no answer")
+        return super().list(folder, after=after, limit=limit)
+
+    def scan(self, folder, *, after=""):
+        return iter(self.list(folder, after=after).items())
+
+
+@pytest.mark.parametrize("slow", [".tail", ".2", "snapshots-", "tables-"])
+def test_a_folder_that_cannot_be_listed_is_left_to_the_next_run(tmp_path: Path, slow: str) -> None:
+    backups = BackupRepository(WithMarkers(tmp_path))
+    for bootstrap, day, index in ((6, 1, 200), (7, 2, 200), (7, 3, 201), (7, 20, 202)):
+        backups.clock_ns = lambda day=day: day * DAY_NS
+        put_log(backups, index, index, bootstrap)
+        backups.put_entries("pay-1", bootstrap, [Entry(index, 1, b"")], is_tail=True)
+        put_state(backups, day, index, index, bootstrap)
+    backups.store.put_new(f"parts/{DAY_NS}-a", b"")
+    period = {"keep_days": KEPT_DAYS, "now_ns": 20 * DAY_NS}
+    old = dict(obsolete(backups, "pay-1", **period))
+    others = [name for name in old if slow not in name and "1-6" not in name and "1.6." not in name]
+    backups.store.slow = slow
+
+    with pytest.raises(StorageError, match=f"could not be listed: .*{slow}.*lifecycle rule"):
+        expire(backups, "pay-1", **period)
+
+    assert len(others) >= 4
+    assert not any(map(backups.store.has, others))
+    del backups.store.slow
+    expire(backups, "pay-1", **period)
+    assert not any(map(backups.store.has, old))
+    check_points(backups, [201, 202])

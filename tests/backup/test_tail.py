@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.backup.repository import BackupRepository, SavedState
-from raftpay.backup.retention import expire_tails
+from raftpay.backup.retention import expire
 from raftpay.backup.stores.store import FolderStore
 from raftpay.storage.journal import Entry
 
@@ -49,9 +49,9 @@ def test_expiry_removes_only_old_blocks_of_the_tail_that_are_repeated(backups: B
     for index in (4, 5, 6):
         put(backups, index, index, is_tail=True)
     put(backups, 1, 4, is_tail=False)
-    assert expire_tails(backups, "c", keep_days=1, now_ns=9 * DAY_NS)[0] == 0
+    assert expire(backups, "c", keep_days=1, now_ns=9 * DAY_NS)[0] == 0
     backups.clock_ns = lambda: 2 * DAY_NS
     put(backups, 5, 5, is_tail=False)
 
-    assert expire_tails(backups, "c", keep_days=1, now_ns=9 * DAY_NS)[0] == 2
+    assert expire(backups, "c", keep_days=1, now_ns=9 * DAY_NS)[0] == 2
     assert [block.last for block in backups.log("c", 1).tail(0)] == [6]

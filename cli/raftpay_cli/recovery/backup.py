@@ -15,7 +15,6 @@ from raftpay.backup.keys import make_key_files
 from raftpay.backup.rebuild import rebuild_ledger
 from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, open_backups, open_to_write
 from raftpay.backup.retention import expire as expire_backups
-from raftpay.backup.retention import expire_tails
 from raftpay.backup.takeover_records import ANY_TERM, SuccessorRecord
 from raftpay.config import DAYS, DAYS_FORM, MIB
 from raftpay.errors import ConfigError, DiskFullError, Rejected, StorageError
@@ -193,9 +192,7 @@ def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
     config = settings.cluster()
     backups = open_backups(url, None if config.backup is None else config.backup.key)
     days, now_ns = int(keep[:-1]), time.time_ns()
-    count, size_bytes = expire_tails(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
-    more, more_bytes = expire_backups(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
-    count, size_bytes = count + more, size_bytes + more_bytes
+    count, size_bytes = expire_backups(backups, config.cluster_id, keep_days=days, now_ns=now_ns, is_dry_run=dry_run)
     if not dry_run:
         settings.mark_done(f"{count:,} objects are removed.")
     value = {"objects": count, "size_bytes": size_bytes, "is_removed": not dry_run}
