@@ -86,3 +86,18 @@ async def promote(client: AsyncClient) -> None:
         with suppress(NotCommitted, OutcomeUnknown):
             return await client.take_over(accepts_loss=False, deadline_s=1.0)
         await asyncio.sleep(RETRY_S)
+
+
+@pytest.mark.parametrize(
+    "ending", [ScenarioEnding.PROMOTION, pytest.param(ScenarioEnding.RESTORE, marks=pytest.mark.long)]
+)
+def test_a_successor_waits_while_its_listings_of_the_tail_have_an_error_inside(ending: ScenarioEnding) -> None:
+    scenario = BackupScenario(
+        ending=ending, lease_s=LEASE_S, is_synchronous=True, is_stopped=True, tail_unlisted_s=2 * LEASE_S
+    )
+    simulation = Simulation(SimPlan(32, requests=60, scenario=scenario))
+
+    run(simulation)
+
+    assert any(route.tail_unlisted_until_s for route in simulation.backup._routes)
+    assert simulation.standby.epoch.lineage == 0
