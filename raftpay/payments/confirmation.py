@@ -66,7 +66,7 @@ def check_confirmed(
     how = (
         "give them new ids"
         if version.has_ids and not difference.has_new_ids
-        else "--run NAME pays all of them, under a new name of your choice"
+        else "--run NAME pays all of them, under a new name of your choice, also those that were already made"
     )
     parts.append(f"Only if all of these are new payments, such as next month's: {how}.")
     raise ConfigError("\n".join(parts))
@@ -127,11 +127,21 @@ async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient,
         return
     with before_payments():
         found = await client.lookup_transfers([other for _, _, other in others])
-    for (line, payment, other), paid in zip(others, found, strict=True):
-        expected = (payment.debit_account, payment.credit_account, payment.amount)
-        if paid is not None and (paid.debit_account, paid.credit_account, paid.amount) == expected:
-            raise ConfigError(
-                f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {other} at "
-                f"{moment(paid.timestamp)}. A spreadsheet may have changed its zeros. Nothing was sent. Use "
-                "the file with its original ids. Only if all of these are new payments: --run NAME pays them"
-            )
+    repeats = [
+        (line, payment, paid)
+        for (line, payment, _), paid in zip(others, found, strict=True)
+        if paid is not None
+        and (paid.debit_account, paid.credit_account) == (payment.debit_account, payment.credit_account)
+        and paid.amount == payment.amount
+    ]
+    if repeats:
+        line, payment, paid = repeats[0]
+        lines = ", ".join(dict.fromkeys(str(number) for number, _, _ in repeats))
+        tested = len(first) + len(sample)
+        untested = f" Only {tested:,} of {count:,} such ids were looked up." if tested < count else ""
+        raise ConfigError(
+            f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {paid.id} at "
+            f"{moment(paid.timestamp)}. A spreadsheet may have changed its zeros. Lines found to be paid in that way: "
+            f"{lines}.{untested} Nothing was sent. Use the file with its original ids. Only if all of these are new "
+            "payments: --run NAME pays them, and every other line whose id is new, even if it was paid under another id"
+        )

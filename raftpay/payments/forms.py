@@ -66,9 +66,10 @@ class RejectionReason(NamedTuple):
     reason: str
 
 
+_RETRY_EFFECTS: Final = "That option sends every refused line and every expired hold of the file again"
 _RETRY: Final = (
     "Nothing was paid. When the cause is fixed, run the file with --retry-refused, or pay the line in another file, "
-    "never both"
+    f"never both. {_RETRY_EFFECTS}"
 )
 # Replaces the ledger's advice for an id that was paid with other fields. A new id, as it advises, would pay twice.
 _PAID_OTHERWISE: Final = (
@@ -83,7 +84,7 @@ _REASONS: Final = {
     int(CreateTransferResult.PENDING_TRANSFER_EXPIRED): RejectionReason(
         "pending_transfer_expired",
         "TM01",
-        "The hold has expired. To reserve the amount again, run the file with --retry-refused",
+        f"The hold has expired. To reserve the amount again, run the file with --retry-refused. {_RETRY_EFFECTS}",
     ),
     int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): RejectionReason(
         "pending_transfer_already_voided",

@@ -398,8 +398,8 @@ class _PaymentIntake:
             if last.has_refused:
                 raise ConfigError(
                     f"{begun} some of its payments were refused. Nothing was sent. When the cause is fixed, run the "
-                    "command again without --run and with --retry-refused: it pays these. Another --run can start "
-                    "when nothing is missing, or half a day after that time"
+                    "command again without --run and with --retry-refused: it pays these, and renews expired holds. "
+                    "Another --run can start when nothing is missing, or half a day after that time"
                 )
             raise ConfigError(
                 f"{begun} its payments may have been made. Nothing was sent. Run the command again without --run: it "

@@ -153,7 +153,7 @@ class LegacyAdoption:
             f"If it is the same file, interrupted, corrected or extended: --rest {answer} pays what is left. A line "
             "that was edited after it was paid counts as left: restore it first, or it is paid again.",
             "Only if all of these are new payments, such as next month's: --run NAME pays all of them, under a new "
-            "name of your choice.",
+            "name of your choice, also those that this or another file has paid.",
         ]
         raise ConfigError("\n".join(parts))
 

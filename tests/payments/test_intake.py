@@ -276,7 +276,7 @@ def test_a_refused_payment_is_tried_again_and_its_paid_twin_is_not(office: Offic
     reason = office.report()[0][4]
 
     assert refused == 1
-    assert reason.endswith("run the file with --retry-refused, or pay the line in another file, never both")
+    assert "with --retry-refused, or pay the line in another file, never both. That option sends every" in reason
     assert office.pay(None, "--retry-refused") == 1
     assert office.pay() == 1
     office.fund()
@@ -392,6 +392,14 @@ def test_ids_that_have_lost_their_zeros_pay_nobody_twice(office: Office) -> None
     assert office.pay("id," + HEADER + "101.0,firm,ann,5,EUR,\n") == 2
     assert "has the id 101.0, and the same payment" in office.said
     assert office.pay("id," + HEADER + "101,firm,ann,6,EUR,\n") == 0
+
+
+def test_every_line_found_paid_under_an_id_with_zeros_is_named_before_run_is_suggested(office: Office) -> None:
+    office.pay("id," + HEADER + "001,firm,ann,5,EUR,\n003,firm,bob,7,EUR,\n")
+    office.path = office.path.with_name("saved.csv")
+
+    assert office.pay("id," + HEADER + "1,firm,ann,5,EUR,\n2,firm,cho,6,EUR,\n3,firm,bob,7,EUR,\n") == 2
+    assert "Lines found to be paid in that way: 2, 4." in office.said
 
 
 def test_a_pipe_that_broke_off_is_known_when_it_comes_whole(office: Office) -> None:

@@ -169,6 +169,7 @@ class TableSurvey:
 
 # An amount with more digits than this was probably printed from a float, and may have rounding noise.
 _FLOAT_DIGITS: Final = 15
+_DECIMAL_EFFECTS: Final = "(which accepts every amount that has an unclear mark or may be cut in two at a comma)"
 _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
 
 
@@ -208,7 +209,7 @@ class AmountReader:
         elif found.is_negative and columns.amount != "overdraft_limit":
             raise money.AmountError(
                 f"{cell!r} is negative, and amounts are never negative: to send money back swap the accounts. If this "
-                "list writes what is to be paid with a minus: --map amount=-COLUMN"
+                "list writes what is to be paid with a minus: --map amount=-COLUMN then pays every negative line"
             )
         mark = self.mark_of(cell, found, currency)
         kept = 0 if columns.amount == MINOR else places
@@ -250,7 +251,7 @@ class AmountReader:
             return "."
         raise money.AmountError(
             f"{notation.describe_ambiguity(cell, found)} {currency}, and the other amounts do not settle it. "
-            "Say which mark comes before decimals: --decimal . or --decimal ,"
+            f"Say which mark comes before decimals: --decimal . or --decimal , {_DECIMAL_EFFECTS}"
         )
 
     def check_whole(self, cell: str, beside: str, column: str, currency: str) -> None:
@@ -272,7 +273,7 @@ class AmountReader:
             raise money.AmountError(
                 f"{cell},{beside} may be one amount, cut in two at its comma. If it is, put it in double quotes; if "
                 f"{beside} belongs to the next column, write {cell} with its decimals"
-                + ("" if rest[1] else ", or give --decimal .")
+                + ("" if rest[1] else f", or give --decimal . {_DECIMAL_EFFECTS}")
             )
 
 

@@ -3,11 +3,9 @@
 A column is matched by the option --map, by raftpay's name for it, or by a name that other programs use. The known names
 come from PayPal Payouts, Wise, Revolut, Stripe and payment lists in several languages.
 
-The remaining columns are searched for warning signs, such as the status "cancelled" or a future payment date. Only
---ignore and --ignore-columns turn that search off.
+unused_columns.py checks the remaining columns.
 """
 
-import datetime
 import difflib
 import re
 import shlex
@@ -17,12 +15,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
-from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.money import notation
 from raftpay.payments.formats.csv_reader import TableRow
 from raftpay.payments.forms import AccountForm, Form, PaymentForm, is_metadata_column
-from raftpay.payments.options import Noun, PayOptions, due_clock, machine_clock
+from raftpay.payments.options import Noun, PayOptions
 
 
 def column_key(name: str) -> str:
@@ -100,44 +97,6 @@ STATEMENT_COLUMNS: Final = frozenset(
 )
 # Matches column names like "due date". raftpay cannot schedule payments, so the user must ignore them explicitly.
 SCHEDULE_COLUMN: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
-# PAY_DAY_COLUMN matches the names of columns that may contain a payment date. STATUS_COLUMN matches the names of
-# columns whose values may exclude some lines from payment, such as "status" or "paid".
-PAY_DAY_COLUMN: Final = re.compile(
-    "^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放"
-)
-STATUS_COLUMN: Final = re.compile(
-    "status|statut|estado|状态|sollhaben|debitcredit|creditdebit|借贷|收支|direction|richtung|approved$|freigabe$|freigegeben$"
-    "|^(sh|dc|drcr|crdr|pay|paid|bezahlt|done|erledigt|hold|onhold|skip|blocked|gesperrt|cancell?ed|storno|storniert)$"
-)
-NOT_TO_PAY: Final = frozenset(
-    [
-        "paid",
-        "already paid",
-        "cancelled",
-        "canceled",
-        "void",
-        "voided",
-        "rejected",
-        "declined",
-        "blocked",
-        "on hold",
-        "do not pay",
-        "bezahlt",
-        "storniert",
-        "storno",
-        "gesperrt",
-        "abgelehnt",
-        "nicht zahlen",
-        "payé",
-        "annulé",
-        "pagado",
-        "anulado",
-        "已付款",
-        "已支付",
-        "已取消",
-        "作废",
-    ]
-)
 # A PayPal Payouts file may have no header, and then has these columns in this order.
 PAYPAL_COLUMNS: Final = (
     "Email/Phone",
@@ -200,6 +159,12 @@ class ColumnMapping:
     def is_likely(self) -> bool:
         """Whether the row is probably a header: it names all required columns, except perhaps payer and currency."""
         return bool(self.places) and set(self.missing) <= {"debit_account", "currency"}
+
+    @property
+    def is_stripe(self) -> bool:
+        """Whether the payee's column has Stripe's name. Stripe writes amounts in minor units."""
+        place = self.places.get("credit_account")
+        return place is not None and column_key(self.names[place]) == "destination"
 
     @property
     def unused(self) -> list[str]:
@@ -340,14 +305,14 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
     for name, theirs in layout.map.items():
         if name not in columns.places:
             raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
-    unused = [name for name in columns.unused if column_key(name) not in map(column_key, layout.ignore)]
-    statement_columns = [name for name in unused if column_key(_name_and_unit(name)[0]) in STATEMENT_COLUMNS]
+    statement_columns = [name for name in _not_ignored(columns, options) if is_statement_column(name)]
     is_confirmed = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
     if statement_columns and not is_confirmed:
+        others = f" The same goes for {quoted(statement_columns[1:])}." if statement_columns[1:] else ""
         raise ConfigError(
             f"{where}: the column {statement_columns[0][:40]!r} belongs to a statement of payments that were "
-            "already made, and paying it would make them again. If every line is still to be paid, say which column "
-            "has the amount: --map amount=COLUMN"
+            f"already made, and paying it would make them again.{others} If every line is still to be paid, say "
+            f"which column has the amount: --map amount=COLUMN{map_effects(columns, options, 'amount')}"
         )
     if set(columns.missing) - {"currency"} or _has_number(columns):
         raise missing_columns_error(columns, options)
@@ -356,14 +321,14 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
         if names.count(names[place]) > 1 and not str(layout.map.get(name, "")).removeprefix("-").isdecimal():
             raise ConfigError(
                 f"{where}: the header has {names[place]} more than once. Choose by number: --map {name}=N"
+                f"{map_effects(columns, options, name)}"
             )
     if columns.amount_candidates:
         option = shlex.quote(f"amount={columns.amount_candidates[0]}")
         raise ConfigError(
             f"{where}: {' and '.join(columns.amount_candidates)} could each be the amount. Choose: --map {option}"
+            f"{map_effects(columns, options, 'amount')}"
         )
-    if not (options.may_ignore_columns or layout.ignore_columns):
-        _check_unused_names(columns, unused, options, where)
 
 
 def missing_columns_error(columns: ColumnMapping, options: PayOptions) -> ConfigError:
@@ -373,6 +338,7 @@ def missing_columns_error(columns: ColumnMapping, options: PayOptions) -> Config
     return ConfigError(
         f"{options.path}, line {columns.line or 1}: the header lacks {', '.join(missing)}; it has {_listed(columns)}. "
         f"Name a column, or give its number, with --map {missing[-1]}=COLUMN{setting}"
+        f"{map_effects(columns, options, missing[-1])}"
     )
 
 
@@ -380,83 +346,56 @@ def _listed(columns: ColumnMapping) -> str:
     return ", ".join(name.strip()[:40] for name in columns.names[:20])
 
 
-def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: PayOptions, where: str) -> None:
-    """Raise ConfigError for an unknown column. It may be a misspelt name such as `pendng`, whose values matter."""
-    form = columns.form
+def quoted(texts: Iterable[str]) -> str:
+    return ", ".join(repr(text[:40]) for text in texts)
+
+
+def is_statement_column(name: str) -> bool:
+    return column_key(_name_and_unit(name)[0]) in STATEMENT_COLUMNS
+
+
+def _not_ignored(columns: ColumnMapping, options: PayOptions) -> list[str]:
+    return [name for name in columns.unused if column_key(name) not in map(column_key, options.layout.ignore)]
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownColumn:
+    """A column whose name stops the file. It may be misspelt, as `pendng` is, and have values that matter."""
+
+    name: str
+    # The column of raftpay for which other programs use this name, or None.
+    alias_of: str | None
+    # The absent column of raftpay that has a similar name, or None.
+    similar: str | None
+    # Whether it is accepted with any --map, if there is no --ignore. Its cells are still inspected then.
+    is_waived_by_map: bool
+
+
+def unknown_columns(columns: ColumnMapping, options: PayOptions) -> list[UnknownColumn]:
+    """Return the columns that stop the file under these options."""
+    layout = options.layout
+    if options.may_ignore_columns or layout.ignore_columns:
+        return []
+    known = _known(columns.form)
+    absent = [name for name in known if name not in columns.places]
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
-    # With --map alone, unknown names are mostly accepted, and `check_unused_cells` inspects their cells instead.
-    is_mapped = options.layout.map and not options.layout.ignore
-    for name in unused:
-        its = column_key(_OPTIONAL.sub("", name))
-        meant = [ours for ours, theirs in aliases.items() if its in theirs and ours in _known(form)]
-        close = difflib.get_close_matches(
-            name.lower(), [each for each in _known(form) if each not in columns.places], 1, 0.75
-        )
-        is_spare = bool(meant) and not columns.is_documented
-        if its in HARMLESS_COLUMNS or is_spare or (is_mapped and not (close or SCHEDULE_COLUMN.search(its))):
-            continue
-        hint = f"did you mean {close[0]}? " if close else ""
-        use = f"To use it: --map {shlex.quote(f'{meant[0]}={name}')}. " if meant else ""
-        raise ConfigError(
-            f"{where}: the header has a column {name[:40]!r} that means nothing here: {hint}expected "
-            f"{', '.join(form.required)}, optionally {', '.join(form.optional)}. {use}To ignore it: "
-            f"--ignore {shlex.quote(name)}. To ignore all such columns: --ignore-columns"
-        )
+    found = []
+    for name in _not_ignored(columns, options):
+        key = column_key(_OPTIONAL.sub("", name))
+        alias_of = next((ours for ours, theirs in aliases.items() if key in theirs and ours in known), None)
+        similar = next(iter(difflib.get_close_matches(name.lower(), absent, 1, 0.75)), None)
+        is_spare = alias_of is not None and not columns.is_documented
+        is_waived_by_map = not (layout.ignore or similar or SCHEDULE_COLUMN.search(key))
+        if not (key in HARMLESS_COLUMNS or is_spare or (layout.map and is_waived_by_map)):
+            found.append(UnknownColumn(name, alias_of, similar, is_waived_by_map))
+    return found
 
 
-_DATE: Final = re.compile(r"([0-9]{1,4})([-./年]) ?([0-9]{1,2})[-./月] ?([0-9]{1,4})").match
-_NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
-
-
-def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
-    """Raise ConfigError if an unused column has a cell, such as "cancelled", that suggests not paying its line now."""
-    waived = HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
-    names = {at: column_key(name) for at, name in enumerate(columns.names) if name.strip() in columns.unused}
-    names = {at: name for at, name in names.items() if name not in waived and at not in columns.places.values()}
-    if not names or options.may_ignore_columns or options.layout.ignore_columns:
-        return
-    first: dict[int, str] = {}
-    today = due_clock(options.clock or machine_clock()).now.date()
-    for line, cells, _, _ in rows:
-        for at, name in names.items():
-            cell = "".join(cells[at : at + 1]).strip()
-            if cell != first.get(at) and (why := _objection(columns, name, cell, first.setdefault(at, cell), today)):
-                shown = columns.names[at].strip()
-                raise ConfigError(
-                    f"{options.path}, line {line}: the column {shown[:40]!r} is not read, and has {cell[:40]!r}{why}. "
-                    "Nothing was sent. Remove the lines that are not to be paid now, or use the column with --map. If "
-                    f"it makes no difference: --ignore {shlex.quote(shown)}"
-                )
-
-
-def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: datetime.date) -> str:
-    """Return why a cell of an unused column suggests not paying its line, or "" if it does not.
-
-    The result continues the error message. `name` is the column's normalised name, and `first` its first data cell.
-    """
-    if cell.casefold() in NOT_TO_PAY:
-        return ", which speaks against paying the line"
-    if PAY_DAY_COLUMN.search(name) and _is_future_date(cell, today):
-        return ", but pay pays at once"
-    currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
-    if currency and cell in money.EXPONENTS and cell not in notation.currencies_of(currency):
-        return f", but all lines are paid in {currency}"
-    parties = [ours for ours in columns.values if ours.endswith("_account") and name in PAYMENT_ALIASES.get(ours, ())]
-    if parties and _NAMES_ACCOUNT(name):
-        given = columns.values[parties[0]]
-        return "" if column_key(cell) in ("", column_key(given)) else f", but --set says {given!r}"
-    is_significant = parties or STATUS_COLUMN.search(name)
-    return (
-        f" where the first line has {first[:40]!r}" if is_significant and column_key(cell) != column_key(first) else ""
-    )
-
-
-def _is_future_date(cell: str, today: datetime.date) -> bool:
-    """Return whether the cell is a date after today. An ambiguous date like 02/03/2026 must be so in both readings."""
-    found = _DATE(cell)
-    if found is None:
-        return False
-    one, two, three = int(found[1]), int(found[3]), int(found[4])
-    year = three + 2000 * (three < 100)
-    days = [(one, two, three)] if one > 31 else [(year, two, one), (year, one, two)][: 1 + (found[2] == "/")]
-    return min((day for day in days if day[1] <= 12), default=()) > today.timetuple()[:3]
+def map_effects(columns: ColumnMapping, options: PayOptions, name: str) -> str:
+    """Return what else `--map name=…` would let through, to continue a message that suggests it, or ""."""
+    effects = ""
+    if waived := [column.name for column in unknown_columns(columns, options) if column.is_waived_by_map]:
+        effects += f". With --map, these columns are ignored unless you map them: {quoted(waived)}"
+    if name == "amount" and columns.is_stripe:
+        effects += f". With --map amount, 12 means 12.00. If these are Stripe's cents: --map {MINOR}=COLUMN"
+    return effects

@@ -21,17 +21,17 @@ from raftpay.payments.formats.columns import (
     MINOR,
     ColumnMapping,
     check_header,
-    check_unused_cells,
     column_key,
     find_header,
     missing_columns_error,
 )
 from raftpay.payments.formats.csv_reader import CsvReader, TableRow, encoding_of
 from raftpay.payments.formats.source import LineSource
+from raftpay.payments.formats.unused_columns import check_unused_cells, check_unused_names
 from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
 from raftpay.payments.ids import digest
 from raftpay.payments.lines import ParsedLine, Rejection
-from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.options import PayOptions
 from raftpay.payments.spool import FileCopy
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
@@ -68,6 +68,7 @@ class TableSource(LineSource):
         self._is_plain = False
         self._line = 0
         survey = self._survey = TableSurvey(columns, self._rows())
+        check_unused_names(columns, self._data_rows(), options)
         self._amounts = AmountReader(columns, survey, options, self._text.separator if self._text else "")
         if columns.missing and not (
             survey.has_units or len(notation.currencies_of(columns.unit)) == 1 or self._is_yuan
@@ -88,8 +89,7 @@ class TableSource(LineSource):
         self._check_titles()
         self._check_end()
         self._check_units()
-        if options.noun is Noun.PAYMENTS:
-            check_unused_cells(columns, (row for row in self._rows() if row.line not in survey.skipped_rows), options)
+        check_unused_cells(columns, self._data_rows(), options)
         self._subtotals = find_subtotals(columns, survey, self._amounts, self._rows())
         rows = (row for row in self._rows() if row.line not in self._subtotals)
         totals = check_totals(str(options.path), columns, survey, self._amounts, rows)
@@ -117,6 +117,9 @@ class TableSource(LineSource):
 
     def _rows(self) -> Iterator[TableRow]:
         return dropwhile(lambda record: record.line <= self._columns.line, self._columns.rows)
+
+    def _data_rows(self) -> Iterator[TableRow]:
+        return (row for row in self._rows() if row.line not in self._survey.skipped_rows)
 
     def read(self, form: Form) -> Iterator[ParsedLine]:
         skipped_rows, subtotals = ({}, set()) if self._is_plain else (self._survey.skipped_rows, self._subtotals)
@@ -251,7 +254,9 @@ class TableSource(LineSource):
             unit = self._columns.unit or (found.unit if found else "")
             fields["currency"] = "CNY" if self._is_yuan else notation.currency_code(unit.lower())
             if fields["currency"] not in money.EXPONENTS:
-                raise malformed(f"{amount[:40]!r} does not say which currency it is in: give --set currency=CODE")
+                raise malformed(
+                    f"{amount[:40]!r} does not say which currency it is in: give --set currency=CODE for all lines"
+                )
         source = notation.currency_code(fields.get("source_currency", ""))
         if source not in ("", fields["currency"]):
             raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
@@ -306,11 +311,8 @@ class TableSource(LineSource):
 
     def _check_units(self) -> None:
         columns, layout = self._columns, self.options.layout
-        is_stripe = (
-            "credit_account" in columns.places
-            and column_key(columns.names[columns.places["credit_account"]]) == "destination"
-        )
-        if is_stripe and not (self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)):
+        is_settled = self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)
+        if columns.is_stripe and not is_settled:
             name = columns.names[columns.places["amount"]].strip()
             raise ConfigError(
                 f"{self.options.path} has Stripe's columns and only whole amounts, which may be cents. If they are: "

@@ -128,14 +128,16 @@ def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> 
                 )
     names = [repr(columns.names[at]) for at in columns.places.values() if at in sheet.hidden_columns]
     if lines and not choice:
+        also = f", and uses the hidden columns {_some(names)}" if names else ""
         raise ConfigError(
             f"{options.path} has rows that are hidden or filtered out: {_some(lines)}. Nothing was sent. --hidden skip "
-            "leaves them out, and --hidden read sends them too"
+            f"leaves them out, and --hidden read sends them too{also}"
         )
     if names and choice != "read":
+        also = f". That also sends the hidden rows: {_some(lines)}" if lines else ""
         raise ConfigError(
             f"{options.path} has hidden columns that decide what is sent: {_some(names)}. Nothing was sent. Show them, "
-            "or give --hidden read to use all that is hidden"
+            f"or give --hidden read to use all that is hidden{also}"
         )
     found = {f"rows {'read' if choice == 'read' else 'left out'}": lines, "columns read": names}
     return [f"hidden {what}: {_some(which)}" for what, which in found.items() if which]

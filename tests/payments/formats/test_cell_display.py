@@ -105,6 +105,12 @@ def test_nothing_is_paid_or_skipped_in_silence(processes, data, cause):
         payments(data)
 
 
+@pytest.mark.parametrize(("hidden", "also"), [("", "hidden columns 'code'"), ("skip", "hidden rows: 4")])
+def test_advice_to_read_what_is_hidden_names_both_rows_and_columns(processes, hidden, also):
+    with pytest.raises(ConfigError, match=f"--hidden read .*{also}"):
+        payments(bills(), hidden=hidden)
+
+
 def test_hidden_rows_can_be_left_out_and_a_formula_with_a_result_counts(processes):
     data = edited(FILTERED, b"<v>88</v>", b"<f>8*11</f><v>88</v>")
 
