@@ -13,7 +13,7 @@ The same seed and the same calls always give the same losses.
 """
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -129,6 +129,12 @@ class _Inode:
         self.synced_size = self.size
         self.renewed.clear()
         self.is_renewed = False
+
+    def synced_content(self) -> bytes:
+        data = bytearray(self.data)
+        for offset, before, _ in reversed(self.unsynced):
+            data[offset : offset + len(before)] = before
+        return bytes(data[: self.synced_size]).ljust(self.synced_size, b"\0")
 
     def crash(self, rng: random.Random, tears: random.Random) -> None:
         data = self.data
@@ -351,6 +357,22 @@ class SimDisk:
     def used_bytes(self, name: str) -> int:
         """Return the file's size without trailing zeros, or bytes that a misdirected write put past its end."""
         return min(len(self._names[name].data), self._names[name].size)
+
+    def files(self) -> dict[str, bytes]:
+        """Return the content of every file by its name, as a process would read it."""
+        return {name: inode.read(inode.size, 0) for name, inode in sorted(self._names.items())}
+
+    def synced_files(self) -> dict[str, bytes]:
+        """Return the files as the worst power failure would leave them, which loses every unsynced change."""
+        return {name: inode.synced_content() for name, inode in sorted(self._synced_names.items())}
+
+    def put_files(self, files: Mapping[str, bytes]) -> None:
+        """Durably create or replace these files."""
+        for name, content in files.items():
+            inode = _Inode()
+            inode.data += content.rstrip(b"\0")
+            inode.size = inode.synced_size = len(content)
+            self._names[name] = self._synced_names[name] = inode
 
     def crash(self) -> None:
         """Simulate a power failure and restart: open files become unusable, and some unsynced changes are lost."""

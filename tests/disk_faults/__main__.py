@@ -1,0 +1,44 @@
+"""Tries the whole table of disk faults in the simulator: `python -m tests.disk_faults`."""
+
+import argparse
+import gc
+import multiprocessing
+import sys
+from collections import Counter
+
+from raftpay_lab.sim.trace import ViolationError
+from tests.disk_faults.simulated import Outcome, cases, try_case
+
+
+def outcome_of(case):
+    try:
+        return try_case(case)
+    except (ViolationError, Exception) as error:  # noqa: BLE001  Any exception is a finding.
+        return repr(error)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--nodes", type=int, nargs="+", default=[3, 5])
+    parser.add_argument("--only", default="", metavar="TEXT", help="only the cases whose description contains this")
+    parser.add_argument("--every", type=int, default=1, metavar="N", help="only every Nth case")
+    parser.add_argument("--jobs", type=int)
+    parser.add_argument("--verbose", action="store_true", help="also print the cases that need an operator")
+    options = parser.parse_args()
+    chosen = [case for nodes in options.nodes for case in cases(nodes) if options.only in str(case)][:: options.every]
+    counts = Counter()
+    gc.freeze()
+    with multiprocessing.get_context("fork").Pool(options.jobs, maxtasksperchild=20) as pool:
+        for case, outcome in zip(chosen, pool.imap(outcome_of, chosen, 20), strict=True):
+            has_failed = not isinstance(outcome, Outcome)
+            counts["failed" if has_failed else outcome] += 1
+            if has_failed or (options.verbose and outcome is not Outcome.HEALED):
+                print(f"{case}: {outcome}", flush=True)
+    for outcome in Outcome:
+        print(f"{counts[outcome]:7,} {outcome.value}")
+    print(f"{len(chosen):,} cases, {counts['failed']:,} failed")
+    return 1 if counts["failed"] or not chosen else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
