@@ -34,6 +34,7 @@ RaftpayError
         └── CursorLost       a cursor from before a restore, or from another ledger
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 
@@ -61,7 +62,18 @@ class LedgerClosedError(RaftpayError):
 
 
 class StorageError(RaftpayError):
-    """A disk operation failed, or the data on disk is wrong. The node stops acknowledging writes at once."""
+    """A disk operation failed, or the data on disk is wrong. The node stops acknowledging writes at once.
+
+    The message is `found`, followed by any `advice`. `files` names the files that may be at fault, if they are known.
+    """
+
+    def __init__(self, *args: object, advice: str = "", files: Sequence[str] = ()) -> None:
+        super().__init__(*args)
+        self.found = str(self)
+        self.advice = advice
+        self.files = tuple(files)
+        if advice:
+            self.args = (f"{self.found}. {advice}",)
 
 
 class DataDirectoryError(StorageError):
@@ -79,8 +91,8 @@ class UnreadableError(CorruptionError):
 class DamagedFileError(CorruptionError):
     """A file in the data directory is damaged or missing. `name` identifies the file."""
 
-    def __init__(self, name: str, message: str) -> None:
-        super().__init__(message)
+    def __init__(self, name: str, message: str, *, advice: str = "") -> None:
+        super().__init__(message, advice=advice, files=[name])
         self.name = name
 
 

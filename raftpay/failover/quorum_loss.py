@@ -39,7 +39,6 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, events_in, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
-from raftpay.storage.advice import without_advice
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.hard_state import HardStateFile
@@ -152,7 +151,7 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
         return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
     except CorruptionError as error:
         # The usual advice to rebuild the node is removed, because there may be no peers left to rebuild it from.
-        found = without_advice(error)
+        found = error.found
         raise CorruptionError(f"{path}: {found}. Keep this directory as it is, and try without it") from error
 
 

@@ -46,7 +46,7 @@ from raftpay.history.missing import (
 from raftpay.history.parquet.store import ParquetStore, TableStore
 from raftpay.history.summaries import SummaryFiles, summary_of
 from raftpay.ledger.sealed_history import SegmentRows
-from raftpay.storage.advice import REBUILD_ADVICE, without_advice
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import put_in_place, read_whole, run_steps, temporary_name
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -215,8 +215,8 @@ class Archive:
         found = self.sealed.headers[segment.number].manifest
         if segment.digest(found.previous) != found.digest:
             raise CorruptionError(
-                f"segment {segment.number} on this disk differs from what the log gives: one of the two was altered. "
-                f"{REBUILD_ADVICE}"
+                f"segment {segment.number} on this disk differs from what the log gives: one of the two was altered",
+                advice=REBUILD_ADVICE,
             )
 
     def _previous(self, number: int) -> bytes:
@@ -227,7 +227,9 @@ class Archive:
         number, summary = manifest.number, summary_of(segment, manifest)
         is_missing = number in self.sealed.missing
         if is_missing and summary != self.summaries.encoded[number]:
-            raise StorageError(f"segment {number} differs from the summary that this node relied on. {REBUILD_ADVICE}")
+            raise StorageError(
+                f"segment {number} differs from the summary that this node relied on", advice=REBUILD_ADVICE
+            )
         yield from publish(self.disk, lookup_name(manifest), self._encode_lookup(segment, manifest, files))
         header = self._read_header(lookup_name(manifest))
         self.summaries.expect(number)
@@ -258,7 +260,7 @@ class Archive:
             self._marked = read_marker(self.disk) if is_partial(self.disk) else ()
             marked = known_segments(self.disk, self._marked, self._genesis)
         except CorruptionError as error:
-            raise CorruptionError(f"{without_advice(error)}. {REBUILD_ADVICE}") from error
+            raise CorruptionError(error.found, advice=REBUILD_ADVICE, files=error.files) from error
         self.sealed.append_known(marked)
         self._groups.load_lists(self._marked)
         self._groups.load_catalogs(() if is_thorough or marked else names, self._genesis)
@@ -491,13 +493,13 @@ class Archive:
         manifest = self.sealed.headers[number].manifest
         for name in manifest.file_names:
             if not self.disk.exists(name):
-                raise DamagedFileError(name, f"{name} is missing. {REBUILD_ADVICE}")
+                raise DamagedFileError(name, f"{name} is missing", advice=REBUILD_ADVICE)
         try:
             return self._chain_reader.segment(manifest), manifest
         except CorruptionError as error:
             for file in self.sealed.headers[number].files:
                 if not is_intact(self.disk, file):
-                    raise DamagedFileError(file.name, str(error)) from error
+                    raise DamagedFileError(file.name, error.found, advice=error.advice) from error
             raise
 
     # ---- Repairing damaged files

@@ -161,7 +161,9 @@ def manifest_from_metadata(name: str, metadata: Mapping[str, str]) -> Manifest:
     """Parse the manifest from a Parquet file's key-value metadata. Raises CorruptionError or FormatVersionError."""
     version = metadata.get(VERSION_KEY)
     if version is None:
-        raise CorruptionError(f"{name}: is not a file of a raftpay segment, its metadata does not name one")
+        raise CorruptionError(
+            f"{name}: is not a file of a raftpay segment, its metadata does not name one", files=[name]
+        )
     if version not in map(str, VERSIONS):
         raise FormatVersionError(
             f"{name}: format version {version} found, {' or '.join(map(str, VERSIONS))} expected. "
@@ -178,4 +180,6 @@ def manifest_from_metadata(name: str, metadata: Mapping[str, str]) -> Manifest:
             int(version),
         )
     except (KeyError, ValueError) as error:
-        raise CorruptionError(f"{name}: the segment's description in its metadata is invalid: {error!r}") from error
+        raise CorruptionError(
+            f"{name}: the segment's description in its metadata is invalid: {error!r}", files=[name]
+        ) from error

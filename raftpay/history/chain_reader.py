@@ -81,8 +81,10 @@ class ChainReader:
         ]
         manifests = [manifest for manifest in manifests if (manifest.number, manifest.previous) == (number, previous)]
         if len(manifests) > 1:
-            several = ", ".join(name for manifest in manifests for name in manifest.file_names)
-            raise CorruptionError(f"segment {number} exists more than once: {several}. {REBUILD_ADVICE}")
+            several = [name for manifest in manifests for name in manifest.file_names]
+            raise CorruptionError(
+                f"segment {number} exists more than once: {', '.join(several)}", advice=REBUILD_ADVICE, files=several
+            )
         return manifests[0] if manifests else None
 
     def _manifest(self, name: str) -> Manifest:
@@ -96,7 +98,7 @@ class ChainReader:
         except FormatVersionError as error:
             # The metadata has no checksum, but the segment's digest covers the version.
             if any(self._has_version(name, metadata, version) for version in VERSIONS):
-                raise CorruptionError(f"{name}: the format version in its metadata is damaged") from error
+                raise CorruptionError(f"{name}: the format version in its metadata is damaged", files=[name]) from error
             raise
 
     def _has_version(self, name: str, metadata: Mapping[str, str], version: int) -> bool:
@@ -120,7 +122,7 @@ class ChainReader:
         """Like `segment`, for files that were fetched into memory. It also checks the manifest in each of them."""
         for name, data in contents.items():
             if self._store.about(name, data) != file_metadata(manifest):
-                raise CorruptionError(f"{name}: describes another segment than the hash chain does")
+                raise CorruptionError(f"{name}: describes another segment than the hash chain does", files=[name])
         return self._decode(manifest, contents.__getitem__)
 
     def _decode(self, manifest: Manifest, read: Callable[[str], bytes]) -> SegmentColumns:
@@ -135,5 +137,7 @@ class ChainReader:
         moves = moves_of(numbers["debit"], numbers["credit"])
         segment = SegmentColumns(manifest.number, manifest.time, tables, moves, manifest.version)
         if segment.digest(manifest.previous) != manifest.digest:
-            raise CorruptionError(f"{', '.join(manifest.file_names)}: the rows differ from those sealed")
+            raise CorruptionError(
+                f"{', '.join(manifest.file_names)}: the rows differ from those sealed", files=manifest.file_names
+            )
         return segment

@@ -89,7 +89,7 @@ def known_segments(disk: Disk, named: Sequence[StateFile], genesis: bytes) -> li
         try:
             summaries = decode_summary_file(name, _read(disk, name))
         except CorruptionError as error:
-            raise DamagedFileError(name, str(error)) from error
+            raise DamagedFileError(name, error.found, advice=error.advice) from error
         for encoded in summaries:
             summary, own = decode_summary(encoded), files.pop(len(found), [])
             manifest = summary.manifest

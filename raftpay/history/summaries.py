@@ -72,11 +72,11 @@ def decode_summary_file(name: str, data: bytes) -> list[bytes]:
     """Return the encoded summaries in a summary file. Raises CorruptionError if it is damaged or has another name."""
     crc, body = data[len(_START) : len(_START) + _CRC_BYTES], data[len(_START) + _CRC_BYTES :]
     if not data.startswith(_START) or crc32c(body).to_bytes(_CRC_BYTES, "little") != crc:
-        raise CorruptionError(f"{name}: not a summary of segments, or its crc is wrong")
+        raise CorruptionError(f"{name}: not a summary of segments, or its crc is wrong", files=[name])
     with suppress(msgspec.DecodeError):
         if (summaries := _decode_summaries(body)) and summary_name(decode_summary(summaries[-1]).manifest) == name:
             return summaries
-    raise CorruptionError(f"{name}: not the summary of the segments that its name says")
+    raise CorruptionError(f"{name}: not the summary of the segments that its name says", files=[name])
 
 
 class SummaryFiles:

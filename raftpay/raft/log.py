@@ -20,7 +20,7 @@ from raftpay.raft.configurations import (
     decode_members,
     encode_members,
 )
-from raftpay.storage.advice import REBUILD_ADVICE, without_advice
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.entry_types import MEMBERS as MEMBERS
 from raftpay.storage.entry_types import NO_OP as NO_OP
 from raftpay.storage.entry_types import REGULAR as REGULAR
@@ -166,9 +166,9 @@ def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | 
             if newest is None
             else f"the newest intact snapshot {newest.name} reaches only to {reached}"
         )
-        damaged = "".join(f"; {without_advice(reason)}" for _, reason in snapshots.damaged)
+        damaged = "".join(f"; {reason}" for _, reason in snapshots.damaged)
         raise CorruptionError(
-            f"the journal begins with entry {journal.first_index}, and {found}{damaged}. {REBUILD_ADVICE}"
+            f"the journal begins with entry {journal.first_index}, and {found}{damaged}", advice=REBUILD_ADVICE
         )
     if newest is not None and not holds_entry(journal, newest.index, newest.term):
         journal.reset(newest.index, newest.term)
@@ -185,7 +185,7 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
     except DamagedFileError as error:
         # A damaged table file spoils the snapshot as its own damage would. The previous one may not need that file.
         snapshots.tables.damaged.add(error.name)
-        snapshots.lose(info, str(error))
+        snapshots.lose(info, error.found)
         restore_state_machine(journal, snapshots, machine)
         return
     except CorruptionError as error:
@@ -196,6 +196,6 @@ def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: R
             raise
         more = f" (and {len(lacking) - 1} more)" if len(lacking) > 1 else ""
         raise CorruptionError(
-            f"{lacking[0]}{more} is missing, and {info.name} cannot be used without it. {REBUILD_ADVICE}"
+            f"{lacking[0]}{more} is missing, and {info.name} cannot be used without it", advice=REBUILD_ADVICE
         ) from error
     become()

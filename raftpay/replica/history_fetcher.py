@@ -24,7 +24,6 @@ from raftpay.protocol.status import HistoryInfo
 from raftpay.raft.io.file_transfer import FileTransfers
 from raftpay.raft.messages import FileDamaged
 from raftpay.raft.node import RaftNode
-from raftpay.storage.advice import without_advice
 from raftpay.storage.background import BackgroundWorker, pause
 from raftpay.storage.snapshots import StateFile
 
@@ -304,7 +303,7 @@ class HistoryFetcher:
                     source.note_damaged(file)
             self._failed_s[source.name] = self._loop.time()
             # Name the other sources before the peers, because their errors say more.
-            problems.insert(len(problems) * isinstance(source, PeerSource), f"{source.name}: {without_advice(error)}")
+            problems.insert(len(problems) * isinstance(source, PeerSource), f"{source.name}: {error.found}")
         self._note_problem(f"segment {number} cannot be fetched: {'; '.join(problems) or 'no other node is connected'}")
         return False
 

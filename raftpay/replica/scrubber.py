@@ -34,7 +34,7 @@ from raftpay.protocol import ScrubInfo
 from raftpay.raft.io.file_transfer import entry_name, write_chunk
 from raftpay.raft.io.snapshots import Snapshotter
 from raftpay.raft.node import RaftNode
-from raftpay.storage.advice import REBUILD_ADVICE, without_advice
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import temporary_name
 from raftpay.storage.background import BackgroundWorker, Steps, pause
 from raftpay.storage.disk import Disk
@@ -195,7 +195,8 @@ class JournalItem:
         if index > self.parts.raft.commit_index:
             raise CorruptionError(
                 f"{self.name}: entry {index} is corrupt, is not known to be committed, and is no longer in memory: it "
-                f"cannot be repaired. {REBUILD_ADVICE}"
+                f"cannot be repaired",
+                advice=REBUILD_ADVICE,
             )
         size, but = journal.length_of(index), list[str]()
         while True:
@@ -227,7 +228,7 @@ class JournalItem:
         if not self.is_current():
             return None
         if self.number == journal.segment_numbers[-1] and not self.damage:
-            raise CorruptionError(f"{self.name}: {why}, while this node writes to it. {REBUILD_ADVICE}")
+            raise CorruptionError(f"{self.name}: {why}, while this node writes to it", advice=REBUILD_ADVICE)
         self.parts.snapshots.compact_past(reading.header.first_index + len(reading.terms) - 1)
         return PendingRepair(f"{why}; the log will be compacted past it", lambda: not self.is_current())
 
@@ -513,10 +514,10 @@ class Scrubber:
             return
         if item.name not in self._left:
             self._note_found(item.name)
-        log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=without_advice(error))
+        log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=error.found)
         pending = await item.repair(error)
         if pending is None and item.is_current() and (error := await self._read(item)) is not None:
-            pending = PendingRepair(f"it was repaired, and is corrupt again: {without_advice(error)}")
+            pending = PendingRepair(f"it was repaired, and is corrupt again: {error.found}")
         if pending is None:
             self._left.pop(item.name, None)
             self._note_repaired(item.name)

@@ -15,7 +15,6 @@ from raftpay.history.balance_checksums import BalanceChecksums
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
-from raftpay.storage.advice import without_advice
 from raftpay.storage.background import BackgroundWorker, Steps
 from raftpay.storage.table_files import is_table_file
 
@@ -113,7 +112,7 @@ class Sealer:
             return
         if isinstance(error, DamagedFileError) and is_table_file(error.name):
             self._retry_at_s = self._clock() + _RETRY_S
-            log_line(logger, logging.WARNING, "sealing waits for a repair", error=without_advice(error))
+            log_line(logger, logging.WARNING, "sealing waits for a repair", error=error.found)
             for listener in self.on_damaged:
                 listener(error.name)
             return
@@ -141,7 +140,7 @@ class Sealer:
     def _indexing_done(self, error: StorageError | None) -> None:
         self._is_indexing = False
         if isinstance(error, DiskFullError | CorruptionError | HistoryMissingError):
-            log_line(logger, logging.WARNING, "work on the index is put off", error=without_advice(error))
+            log_line(logger, logging.WARNING, "work on the index is put off", error=error.found)
         elif error is not None:
             raise error
         self.maintain_indexes()

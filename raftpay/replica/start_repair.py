@@ -32,7 +32,7 @@ from raftpay.raft.io.transport import PeerEvents, PeerNetwork, PeerTransport
 from raftpay.raft.log import RaftLog
 from raftpay.raft.options import RaftOptions
 from raftpay.replica.stored import ReplicaOptions, StoredReplica
-from raftpay.storage.advice import COPY_ADVICE, REBUILD_ADVICE, without_advice
+from raftpay.storage.advice import COPY_ADVICE, REBUILD_ADVICE
 from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import Disk
 from raftpay.storage.hard_state import HardStateFile
@@ -101,7 +101,7 @@ class StartRepair:
         try:
             hard_state = HardStateFile.open(self.disk, self.options.journal.cluster_id)
         except CorruptionError as lost:
-            raise CorruptionError(f"{without_advice(lost)}. {_LAST_ADVICE}") from error
+            raise CorruptionError(f"{lost.found}. {_LAST_ADVICE}") from error
         damage = _Damage(self.disk, self.options, hard_state, error)
         if damage.try_finish():
             return damage.repaired
@@ -109,12 +109,12 @@ class StartRepair:
         log = RaftLog(cast(Journal, damage.journal), damage.hard_state, damage.store.newest)
         peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
         if not damage.files and damage.has_log:
-            raise CorruptionError(f"{without_advice(error)}. {_LAST_ADVICE}") from error
+            raise CorruptionError(f"{error.found}. {_LAST_ADVICE}") from error
         if not damage.snapshots:
             # Without a snapshot the node may know only the founders, which can have been replaced long ago.
             peers.addresses |= {name: address for name, address in self.raft.peers.items() if name != self.raft.name}
         if peers.addresses:
-            log_line(logger, logging.WARNING, "asking the peers for damaged files", error=without_advice(error))
+            log_line(logger, logging.WARNING, "asking the peers for damaged files", error=error.found)
             try:
                 await peers.start()
                 if await self._ask_peers(damage, peers):
@@ -122,7 +122,7 @@ class StartRepair:
             finally:
                 await peers.stop()
         advice = _INTERRUPTED if self.is_stopping() else _advice(damage, peers)
-        raise CorruptionError(f"{without_advice(error)}. {advice}") from error
+        raise CorruptionError(f"{error.found}. {advice}") from error
 
     async def _ask_peers(self, damage: "_Damage", peers: FilePeer) -> bool:
         loop = asyncio.get_running_loop()
@@ -201,7 +201,7 @@ class _Damage:
         named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
         lost = [self._error.name] if isinstance(self._error, DamagedFileError) else []
         for name in dict.fromkeys([*lost, *_names_in(disk, ARCHIVE_FOLDER)]):
-            if is_segment_file(name) and name in str(self._error) and name not in named:
+            if is_segment_file(name) and name in self._error.files and name not in named:
                 # A start trusts a catalog without looking for its segments.
                 catalogs = filter(is_catalog, _names_in(disk, DERIVED_FOLDER))
                 later = [catalog for catalog in catalogs if number_in(catalog) >= number_in(name)]
@@ -394,6 +394,6 @@ def _names_in(disk: Disk, folder: str) -> list[str]:
 
 
 def _is_suspect(disk: Disk, name: str, error: CorruptionError) -> bool:
-    if is_table_file(name) or name in str(error):
+    if is_table_file(name) or name in error.files:
         return True
     return is_segment_file(name) and try_read_lookup_header(disk, lookup_of(name)) is None

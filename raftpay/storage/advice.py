@@ -8,8 +8,3 @@ REBUILD_ADVICE: Final = (
 )
 # Files of history, and table files of accounts and details, are the same on every node and in the backup.
 COPY_ADVICE: Final = "copy each such file from a data directory that `raftpay restore --copy` makes from the backup"
-
-
-def without_advice(error: object) -> str:
-    """Return an error's text without the advice to rebuild the node, for cases where a rebuild could lose data."""
-    return str(error).removesuffix(f". {REBUILD_ADVICE}")

@@ -193,7 +193,7 @@ def _decode_identity(path: Path, data: bytes) -> tuple[str, str]:
     lines = data.split(b"\n")
     if len(lines) != 3 or lines[1] != b"%08x" % crc32c(lines[0]):
         raise CorruptionError(
-            f"{path / IDENTITY_NAME} is damaged: its second line is not the crc of the first. {REBUILD_ADVICE}"
+            f"{path / IDENTITY_NAME} is damaged: its second line is not the crc of the first", advice=REBUILD_ADVICE
         )
     content = json.loads(lines[0])
     if content["format_version"] != FORMAT_VERSION:

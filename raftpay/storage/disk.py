@@ -120,8 +120,9 @@ def storage_error(error: OSError, doing: str) -> StorageError:
 
 def unreadable_error(name: str, offset: int, reason: str) -> UnreadableError:
     return UnreadableError(
-        f"reading {name} at byte {offset}: {reason}: the disk cannot read what was written there. Replace it, "
-        "then rebuild this node from its peers"
+        f"reading {name} at byte {offset}: {reason}: the disk cannot read what was written there",
+        advice="Replace it, then rebuild this node from its peers",
+        files=[name],
     )
 
 

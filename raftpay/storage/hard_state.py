@@ -107,7 +107,7 @@ class HardStateFile:
             disk.fsync_folder("")
             return cls(disk, body, draw)
         if _journal_has_entries(disk):
-            raise CorruptionError(f"{HARD_STATE_NAME} is missing, but the journal has entries. {REBUILD_ADVICE}")
+            raise CorruptionError(f"{HARD_STATE_NAME} is missing, but the journal has entries", advice=REBUILD_ADVICE)
         body = _Body(0, None, cluster_id, draw(), b"")
         save_durably(disk, HARD_STATE_NAME, _encode(body))
         return cls(disk, body, draw)
@@ -201,7 +201,7 @@ def _decode(data: bytes, cluster_id: str) -> _Body:
 
 def _damaged(reason: str) -> CorruptionError:
     return CorruptionError(
-        f"{HARD_STATE_NAME}: {reason}; without term and vote this node might vote twice. {REBUILD_ADVICE}"
+        f"{HARD_STATE_NAME}: {reason}; without term and vote this node might vote twice", advice=REBUILD_ADVICE
     )
 
 

@@ -169,9 +169,9 @@ def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader
     if not any(body[-8:]):
         return None
     if len(body) < _SEGMENT.size + 4 or body[:8] != _SEGMENT_MAGIC:
-        raise CorruptionError(f"{name}: byte 0 does not begin a segment of a journal. {REBUILD_ADVICE}")
+        raise CorruptionError(f"{name}: byte 0 does not begin a segment of a journal", advice=REBUILD_ADVICE)
     if crc32c(body[: _SEGMENT.size]) != _U32.unpack_from(body, _SEGMENT.size)[0]:
-        raise CorruptionError(f"{name}: the crc of the header at byte 0 is wrong. {REBUILD_ADVICE}")
+        raise CorruptionError(f"{name}: the crc of the header at byte 0 is wrong", advice=REBUILD_ADVICE)
     _, version, found_cluster, number, first_index, previous_term = _SEGMENT.unpack_from(body)
     check_version(name, version)
     check_cluster(name, found_cluster, cluster)

@@ -130,7 +130,7 @@ class _Scan:
         number, offset = self.superblock.now.truncate_segment, self.superblock.now.truncate_offset
         if number not in self.numbers():
             raise CorruptionError(
-                f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it. {REBUILD_ADVICE}"
+                f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it", advice=REBUILD_ADVICE
             )
         self.remove([later for later in self.numbers() if later > number])
         file = self.disk.open(segment_name(number))
@@ -239,7 +239,8 @@ class _Scan:
             return
         raise CorruptionError(
             f"{fault.name}: entry {fault.index} at byte {fault.offset}: {fault.reason}{self.misplaced}; "
-            f"entries up to {self.durable_index} were synced. {REBUILD_ADVICE}"
+            f"entries up to {self.durable_index} were synced",
+            advice=REBUILD_ADVICE,
         )
 
     def cut(self) -> None:

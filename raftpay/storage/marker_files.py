@@ -51,7 +51,7 @@ def check_not_diverged(disk: Disk) -> None:
     """Raise DivergedLedgerError if an earlier run marked this directory's ledger as diverged."""
     if disk.exists(DIVERGED_NAME):
         why = read_whole(disk, DIVERGED_NAME).decode(errors="replace")
-        raise DivergedLedgerError(f"{DIVERGED_NAME}: {why}. {REBUILD_ADVICE}")
+        raise DivergedLedgerError(f"{DIVERGED_NAME}: {why}", advice=REBUILD_ADVICE)
 
 
 _RESTORE_POINT_NAME: Final = "restored-to"

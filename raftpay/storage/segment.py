@@ -109,7 +109,7 @@ class JournalSegment:
         try:
             data = self.file.pread(self.offset_of(last + 1) - start, start)
         except UnreadableError as error:
-            raise DamagedFileError(self.file.name, str(error)) from error
+            raise DamagedFileError(self.file.name, error.found, advice=error.advice) from error
         payloads = []
         for index in range(first, last + 1):
             place = index - self.first_index
@@ -119,7 +119,8 @@ class JournalSegment:
                 raise DamagedFileError(
                     self.file.name,
                     f"{self.file.name}: entry {index} at byte {start + position} is not what was written there "
-                    f"(crc, index or term differ). {REBUILD_ADVICE}",
+                    f"(crc, index or term differ)",
+                    advice=REBUILD_ADVICE,
                 )
             payloads.append(payload)
         return payloads

@@ -70,7 +70,7 @@ def encode_list(files: list[StateFile]) -> bytes:
 def decode_list(name: str, data: bytes) -> list[StateFile]:
     """Decode a file that lists history files. Raises CorruptionError if its crc is wrong."""
     if crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
-        raise CorruptionError(f"{name}: the crc is wrong")
+        raise CorruptionError(f"{name}: the crc is wrong", files=[name])
     return _decoder.decode(data[4:])
 
 
@@ -229,7 +229,7 @@ class SnapshotStore:
             try:
                 info = store._verify_at_once(name)
             except CorruptionError as error:
-                store.damaged.append((name, str(error)))
+                store.damaged.append((name, error.found))
                 continue
             if isinstance(disk, OverlayDisk) and (tables := info.header.table_files):
                 # The node that owns this directory may replace these files sooner than this process can read them.
@@ -558,4 +558,4 @@ def read_snapshot(file: DiskFile, name: str, cluster_id: str) -> tuple[SnapshotH
 
 
 def _damaged(name: str, offset: int, reason: str) -> CorruptionError:
-    return CorruptionError(f"{name}: byte {offset}: {reason}. {REBUILD_ADVICE}")
+    return CorruptionError(f"{name}: byte {offset}: {reason}", advice=REBUILD_ADVICE)

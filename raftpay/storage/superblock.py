@@ -52,7 +52,7 @@ class Superblock:
         """
         if any(segment_number(name) is not None for name in disk.list("journal")):
             raise CorruptionError(
-                f"{SUPERBLOCK_NAME} is missing or was never completed, but there are segments. {REBUILD_ADVICE}"
+                f"{SUPERBLOCK_NAME} is missing or was never completed, but there are segments", advice=REBUILD_ADVICE
             )
         if disk.exists(SUPERBLOCK_NAME):
             disk.remove(SUPERBLOCK_NAME)
@@ -85,7 +85,8 @@ class Superblock:
                 check_cluster(SUPERBLOCK_NAME, slot.cluster, cluster)
             if found.keys().isdisjoint(_DURABLE_SLOTS) and all(any(parts[place]) for place in _DURABLE_SLOTS):
                 raise CorruptionError(
-                    f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged. {REBUILD_ADVICE}"
+                    f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged",
+                    advice=REBUILD_ADVICE,
                 )
         except StorageError:
             file.close()

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, DamagedFileError, StorageError
-from raftpay.storage.advice import REBUILD_ADVICE, without_advice
+from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.atomic_files import put_in_place, temporary_name, write_temporary
 from raftpay.storage.background import STEP_BYTES
 from raftpay.storage.disk import Disk, DiskFile
@@ -114,13 +114,13 @@ class TableReader:
         try:
             data = pread(size, offset)
         except CorruptionError as error:
-            raise DamagedFileError(self._name, str(error)) from error
+            raise DamagedFileError(self._name, error.found, advice=error.advice) from error
         if len(data) < size:
             raise self._damaged(f"it ends before byte {offset + size}")
         return data
 
     def _damaged(self, reason: str) -> DamagedFileError:
-        return DamagedFileError(self._name, f"{self._name}: {reason}. {REBUILD_ADVICE}")
+        return DamagedFileError(self._name, f"{self._name}: {reason}", advice=REBUILD_ADVICE)
 
 
 class TableFolder:
@@ -168,7 +168,9 @@ class TableFolder:
                 found_crc = crc32c(file.pread(_PART_BYTES, offset), found_crc)
                 yield
             if (file.size(), found_crc) != (size_bytes, whole_crc):
-                raise CorruptionError(f"{name}: the data read back differs from what was written. {REBUILD_ADVICE}")
+                raise CorruptionError(
+                    f"{name}: the data read back differs from what was written", advice=REBUILD_ADVICE
+                )
         put_in_place(self.disk, temporary_name(_UNNAMED), name)
         self.damaged.discard(name)
         return WrittenTable(size_bytes, digest.digest(), crc32c(index))
@@ -180,7 +182,7 @@ class TableFolder:
         except StorageError as error:
             if self.disk.exists(name):
                 raise
-            raise DamagedFileError(name, f"{name} is missing. {REBUILD_ADVICE}") from error
+            raise DamagedFileError(name, f"{name} is missing", advice=REBUILD_ADVICE) from error
         try:
             return TableReader(file, name, size_bytes, checksum)
         except StorageError:
@@ -203,7 +205,7 @@ def check_table(name: str, size_bytes: int, open_file: Callable[[str], DiskFile]
                 digest.update(file.pread(STEP_BYTES, offset))
                 yield
         except CorruptionError as error:
-            raise DamagedFileError(name, without_advice(error)) from error
+            raise DamagedFileError(name, error.found) from error
         if file.size() != size_bytes or digest.digest() != digest_in(name):
             raise DamagedFileError(name, f"{name}: its bytes differ from those written")
 

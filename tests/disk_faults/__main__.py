@@ -6,6 +6,8 @@ import multiprocessing
 import sys
 from collections import Counter
 
+import click
+
 from raftpay_lab.sim.trace import ViolationError
 from tests.disk_faults.simulated import Outcome, cases, try_case
 
@@ -33,10 +35,10 @@ def main():
             has_failed = not isinstance(outcome, Outcome)
             counts["failed" if has_failed else outcome] += 1
             if has_failed or (options.verbose and outcome is not Outcome.HEALED):
-                print(f"{case}: {outcome}", flush=True)
+                click.echo(f"{case}: {outcome}")
     for outcome in Outcome:
-        print(f"{counts[outcome]:7,} {outcome.value}")
-    print(f"{len(chosen):,} cases, {counts['failed']:,} failed")
+        click.echo(f"{counts[outcome]:7,} {outcome.value}")
+    click.echo(f"{len(chosen):,} cases, {counts['failed']:,} failed")
     return 1 if counts["failed"] or not chosen else 0
 
 

@@ -104,7 +104,7 @@ class ParquetStore:
             try:
                 return codec.columns_of(data, footer, table, range(rows.first, end))
             except codec.DECODE_ERRORS as error:
-                raise CorruptionError(f"{name}: not readable as part of a segment: {error!r}") from error
+                raise CorruptionError(f"{name}: not readable as part of a segment: {error!r}", files=[name]) from error
         texts: dict[str, list[str]] = {text: new_texts() for text in table.texts}
         with self._reading(name, data) as (connection, path):
 
@@ -139,7 +139,7 @@ class ParquetStore:
                 yield self._connection(), path
             # DuckDB raises UnicodeDecodeError if its own error message quotes corrupt bytes.
             except (import_module("duckdb").Error, UnicodeDecodeError) as error:
-                raise CorruptionError(f"{name}: not readable as part of a segment: {error}") from error
+                raise CorruptionError(f"{name}: not readable as part of a segment: {error}", files=[name]) from error
 
 
 def _give_back_memory() -> None:
@@ -175,14 +175,16 @@ def memory_file(data: bytes) -> Iterator[str]:
 def _checked(name: str, found: dict[str, Numbers], cell_types: dict[str, type], span: range) -> dict[str, Numbers]:
     # DuckDB ignores the case of a column's name, and returns the name as the file has it.
     if list(found) != ["row", *cell_types]:
-        raise CorruptionError(f"{name}: has the columns {list(found)}, expected {['row', *cell_types]}")
+        raise CorruptionError(f"{name}: has the columns {list(found)}, expected {['row', *cell_types]}", files=[name])
     if not np.array_equal(found["row"], np.arange(span.start, span.stop)):
-        raise CorruptionError(f"{name}: does not have the rows {span.start} to {span.stop - 1} in order")
+        raise CorruptionError(f"{name}: does not have the rows {span.start} to {span.stop - 1} in order", files=[name])
     for column, cells in found.items():
         if isinstance(cells, np.ma.MaskedArray) and cells.mask.any():
-            raise CorruptionError(f"{name}: column {column} has a row without a value")
+            raise CorruptionError(f"{name}: column {column} has a row without a value", files=[name])
         if not isinstance(cells[0], cell_types.get(column, np.integer)):
-            raise CorruptionError(f"{name}: column {column} has values of the wrong type {type(cells[0]).__name__}")
+            raise CorruptionError(
+                f"{name}: column {column} has values of the wrong type {type(cells[0]).__name__}", files=[name]
+            )
     return found
 
 

@@ -20,7 +20,6 @@ from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.io.file_transfer import Download, FileTransfers, write_chunk
 from raftpay.raft.messages import FileDamaged, SnapshotOffer
 from raftpay.raft.state_machine import RETRY_S, StateMachine
-from raftpay.storage.advice import without_advice
 from raftpay.storage.background import Steps, StepsDone
 from raftpay.storage.snapshots import (
     FOLDER,
@@ -206,7 +205,7 @@ class SnapshotFetcher:
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
                 # The corrupt file is already deleted, so `_read` will find it missing and fetch it again.
-                logger.warning("fetched file rejected from=%s error=%s", peer, without_advice(error))
+                logger.warning("fetched file rejected from=%s error=%s", peer, error.found)
                 self.damaged.setdefault(file.name, set()).add(peer)
                 self.files.send(peer, FileDamaged(file.name))
             elif error is not None:
@@ -237,7 +236,7 @@ class SnapshotFetcher:
             if isinstance(error, DiskFullError):
                 self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
-                logger.warning("fetched snapshot rejected error=%s", without_advice(error))
+                logger.warning("fetched snapshot rejected error=%s", error.found)
                 if written.info is not None:
                     # The file is intact but its ledger is invalid. Reject only this snapshot, not other leaders'
                     # offers: the cluster may need this node to form a majority.

@@ -25,7 +25,6 @@ from raftpay.raft.io.snapshot_fetcher import Install, SnapshotFetcher
 from raftpay.raft.messages import SnapshotOffer
 from raftpay.raft.rules.timing import Clock
 from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts, StateSnapshot
-from raftpay.storage.advice import without_advice
 from raftpay.storage.background import Steps
 from raftpay.storage.journal import Journal
 from raftpay.storage.journal_format import cluster_hash
@@ -289,8 +288,8 @@ class Snapshotter:
         if self.compaction.pinned == info:
             self.compaction.pinned = None
         if info not in (self.store.newest, self.store.previous):
-            logger.error("corrupt snapshot, no longer offered error=%s", without_advice(reason))
+            logger.error("corrupt snapshot, no longer offered error=%s", reason.found)
             return
-        logger.error("corrupt snapshot, taking another one error=%s", without_advice(reason))
-        self.store.lose(info, str(reason))
+        logger.error("corrupt snapshot, taking another one error=%s", reason.found)
+        self.store.lose(info, reason.found)
         self.request("a snapshot is corrupt")

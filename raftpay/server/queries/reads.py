@@ -29,7 +29,6 @@ from raftpay.ledger.slices import DiskJob, LongWork, PageWait, RunJob
 from raftpay.log import log_line
 from raftpay.server.payment_priority import SLICE_S, PaymentPriority
 from raftpay.server.rpc.calls import OVERLOADED, QUERY_LACKS_HISTORY, UNAVAILABLE, Call, CallerConnection, RefusalSender
-from raftpay.storage.advice import without_advice
 from raftpay.wire.fair_share import FairShare
 
 # RaftNode is imported only for type checking, so that the in-memory test ledger needs no server libraries.
@@ -239,13 +238,13 @@ class QueryScheduler:
                 call.refuse(QUERY_LACKS_HISTORY, f"{error}. Ask another node, or try again")
             return
         if isinstance(error, StorageError):
-            log_line(logger, logging.ERROR, "query failed: corrupt data", error=without_advice(error))
+            found = error.found
+            log_line(logger, logging.ERROR, "query failed: corrupt data", error=found)
         else:
+            found = str(error)
             logger.error("query failed", exc_info=error)
         if call.is_open:
-            call.refuse(
-                UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {without_advice(error)}"
-            )
+            call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {found}")
 
 
 def _are_light(queue: deque[PendingQuery], name: str) -> bool:

@@ -33,7 +33,7 @@ class PlainStore:
         numbers = {number: np.frombuffer(file.numbers[number], dtype) for number, dtype in table.numbers.items()}
         found = TableColumns(table, file.first, file.texts, numbers)
         if (found.first, len(found)) != (rows.first, rows.count):
-            raise CorruptionError(f"{name}: has {len(found)} rows from {found.first} on, expected {rows}")
+            raise CorruptionError(f"{name}: has {len(found)} rows from {found.first} on, expected {rows}", files=[name])
         return found
 
     def rest(self) -> None:
@@ -42,5 +42,5 @@ class PlainStore:
 
 def _read(name: str, data: bytes) -> _File:
     if len(data) < 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
-        raise CorruptionError(f"{name}: the crc is wrong")
+        raise CorruptionError(f"{name}: the crc is wrong", files=[name])
     return msgspec.msgpack.decode(data[4:], type=_File)
