@@ -330,7 +330,8 @@ class Engine:
         before = self.state.commit_index
         if commit_index > before:
             self._invariants.check_commit(commit_index)
-            self.state.commit_index = self.log.journal.committed_index = commit_index
+            self.state.commit_index = commit_index
+            self.log.journal.record_commit(commit_index)
             if before < self.log.configurations.index <= commit_index:
                 self._on_members()  # Nodes that are no longer members can be disconnected now.
 

@@ -305,6 +305,10 @@ class FileFetch(Struct, frozen=True, array_like=True, tag=13):
     name: FileName
     offset: Count
     size_bytes: Annotated[int, Meta(ge=1, le=1 << 20)]
+    # With an entry, the peer may also send this many later entries of the same term, as far as they fit into
+    # `following_bytes`. Releases up to 0.6.0 send none.
+    following_count: Count = 0
+    following_bytes: Count = 0
 
 
 class FileChunk(Struct, frozen=True, array_like=True, tag=14):
@@ -317,6 +321,8 @@ class FileChunk(Struct, frozen=True, array_like=True, tag=14):
     offset: Count
     total_bytes: Count
     data: bytes
+    # The payloads of the entries that follow the requested one. They come with its first chunk.
+    following: tuple[bytes, ...] = ()
 
 
 class FileDamaged(Struct, frozen=True, array_like=True, tag=16):

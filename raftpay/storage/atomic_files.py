@@ -12,7 +12,7 @@ from typing import Final
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.disk_space import release_reserve, reserved_bytes
+from raftpay.storage.disk_space import drawing_on_reserve
 
 _PART_BYTES: Final = 1 << 20
 # Writes of at least this size are sent to the disk at once. Flushing a large file only at its end would delay the
@@ -40,16 +40,7 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
 
     Raises the same errors as `write_file`.
     """
-    piece_bytes = len(data) + 1
-    while True:
-        try:
-            run_steps(write_temporary(disk, name, [data]))
-            break
-        except DiskFullError:
-            if not reserved_bytes(disk):
-                raise
-            release_reserve(disk, piece_bytes)
-            piece_bytes *= 2
+    drawing_on_reserve(disk, len(data) + 1, lambda: run_steps(write_temporary(disk, name, [data])))
     put_in_place(disk, temporary_name(name), name)
 
 

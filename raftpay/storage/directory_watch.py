@@ -73,6 +73,8 @@ class DirectoryWatch:
     def _lost_state(self) -> str:
         if not self._is_in_place(self._lock):
             return LOCK_NAME
+        if not self._is_in_place(self._journal.mirror_file):
+            return self._journal.mirror_file.name
         if not self._is_own():
             return IDENTITY_NAME
         return "" if self._hard_state.is_on_disk() else HARD_STATE_NAME

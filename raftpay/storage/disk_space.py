@@ -9,6 +9,7 @@ answer reads. The reserve is released in small pieces, because another program m
 3. The last quarter of the reserve is kept for the hard state.
 """
 
+from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final
 
@@ -44,6 +45,18 @@ def release_reserve(disk: Disk, size_bytes: int) -> None:
     """Shrink the existing reserve file by `size_bytes`, or to zero if less is left."""
     with closing(disk.open(RESERVE_NAME)) as file:
         file.truncate(max(0, file.size() - size_bytes))
+
+
+def drawing_on_reserve(disk: Disk, piece_bytes: int, write: Callable[[], None]) -> None:
+    """Call `write`. While it raises DiskFullError, release ever larger pieces of the reserve, and call it again."""
+    while True:
+        try:
+            return write()
+        except DiskFullError:
+            if not reserved_bytes(disk):
+                raise
+            release_reserve(disk, piece_bytes)
+            piece_bytes *= 2
 
 
 _SEGMENTS_PER_RESERVE: Final = 64

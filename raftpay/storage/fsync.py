@@ -4,9 +4,9 @@
 reports the result on the loop.
 
 Every commit waits for an fsync on two nodes, and a Python thread must wait for the GIL both before and after that call.
-To avoid this delay, the thread runs compiled code if the extension is available. That code reads a file descriptor from
-one pipe, calls fdatasync, and writes the result to another pipe. Any job that needs more than one fdatasync runs in
-Python.
+To avoid this delay, the thread runs compiled code if the extension is available. That code reads an order from one
+pipe, syncs a segment, writes and syncs the superblock's mirror, and writes the result to another pipe. A job that
+covers a new segment runs in Python.
 """
 
 import asyncio
@@ -21,12 +21,19 @@ from operator import attrgetter
 from typing import Final
 
 from raftpay import native
-from raftpay.errors import StorageError
+from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage import syscalls
 from raftpay.storage.disk import Disk, RealFile, storage_error
 from raftpay.storage.segment import JournalSegment
+from raftpay.storage.superblock_mirror import MirrorWrite
 
 _is_linked: Final = attrgetter("is_linked")
+# An order has the descriptors of the segment and the mirror, and the offset, length and bytes to write there.
+_ORDER: Final = struct.Struct("qqqq128s")
+# An outcome has the number of the step that failed, its errno (0 if none did), and the duration in nanoseconds.
+_OUTCOME: Final = struct.Struct("qqq")
+_SEGMENT_SYNC, _MIRROR_WRITE, _MIRROR_SYNC = range(3)
+_RETURN: Final = _ORDER.pack(-1, 0, 0, 0, b"")
 
 
 class SyncGate:
@@ -52,15 +59,18 @@ class SyncGate:
 
 
 class SyncJob:
-    """A set of fsyncs that together make the journal's entries durable up to `index`."""
+    """A set of fsyncs that together make the journal's entries durable up to `index`, and then `mark`."""
 
-    __slots__ = ("_disk", "_gate", "index", "is_done", "segments", "syncs_folder", "took_s")
+    __slots__ = ("_disk", "_gate", "index", "is_done", "is_marked", "mark", "segments", "syncs_folder", "took_s")
 
-    def __init__(self, disk: Disk, gate: SyncGate, index: int, segments: Sequence[JournalSegment]) -> None:
+    def __init__(self, disk: Disk, gate: SyncGate, segments: Sequence[JournalSegment], mark: MirrorWrite) -> None:
         self._disk = disk
         self._gate = gate
         # The last entry that this job makes durable. A truncation during the job lowers it.
-        self.index = index
+        self.index = mark.slot.synced_index
+        self.mark = mark
+        # False if `mark` could not be written. The journal then tries that itself, with space from its reserve.
+        self.is_marked = False
         self.segments = segments
         # True if a segment is new, so that the journal's folder must be fsynced too.
         self.syncs_folder = not all(map(_is_linked, segments))
@@ -78,36 +88,44 @@ class SyncJob:
                     segment.file.fdatasync()
                 if self.syncs_folder:
                     self._disk.fsync_folder("journal")
+                self._write_mark()
             except StorageError as error:
                 self._gate.failure = error
                 raise
         self.is_done = True
 
-    def try_hand_over(self, wait: Callable[[], None]) -> int | None:
-        """Return the descriptor to sync if compiled code can run this job as a single fdatasync, or else None.
+    def _write_mark(self) -> None:
+        try:
+            self.mark.file.pwrite(self.mark.data, self.mark.offset)
+        except DiskFullError:
+            return
+        self.mark.file.fdatasync()
+        self.is_marked = True
 
-        After a descriptor is returned, call `take_back` with the result instead of calling `run`. Make both calls in
-        the journal's thread. `wait` must block until `take_back` has been called.
+    def try_hand_over(self, wait: Callable[[], None]) -> bytes | None:
+        """Return the order with which compiled code can run this job, or None if it cannot.
+
+        After an order is returned, call `take_back` with the result instead of calling `run`. Make both calls in the
+        journal's thread. `wait` must block until `take_back` has been called.
         """
         file = self.segments[0].file
+        mark = self.mark
         is_usual = len(self.segments) == 1 and not self.syncs_folder and self._gate.failure is None
-        if not (is_usual and type(file) is RealFile and syscalls.is_sync_plain()):
+        if not (is_usual and type(file) is RealFile and type(mark.file) is RealFile and syscalls.is_sync_plain()):
             return None
         self._gate.wait = wait
-        return file.fileno()
+        return _ORDER.pack(file.fileno(), mark.file.fileno(), mark.offset, len(mark.data), mark.data)
 
-    def take_back(self, error_number: int) -> StorageError | None:
-        """Finish a job whose fdatasync ran in compiled code and gave this errno (0 for success). Return any error."""
-        self._gate.wait, self.is_done = None, not error_number
-        if error_number:
+    def take_back(self, step: int, error_number: int) -> StorageError | None:
+        """Finish a job that compiled code has run up to `step`, which gave this errno or 0. Return any error."""
+        self._gate.wait = None
+        self.is_marked = not error_number
+        self.is_done = self.is_marked or step == _MIRROR_WRITE
+        if not self.is_done:
+            file = self.segments[0].file if step == _SEGMENT_SYNC else self.mark.file
             error = OSError(error_number, os.strerror(error_number))
-            self._gate.failure = storage_error(error, f"syncing {self.segments[0].file.name}")
+            self._gate.failure = storage_error(error, f"syncing {file.name}")
         return self._gate.failure
-
-
-_ORDER: Final = struct.Struct("q")
-_OUTCOME: Final = struct.Struct("qq")
-_RETURN: Final = _ORDER.pack(-1)
 
 
 class SyncThread:
@@ -135,9 +153,9 @@ class SyncThread:
     def submit(self, job: SyncJob | None) -> None:
         """Queue a job for the thread. None tells the thread to end."""
         with self._lock:
-            if self._has_pipes and job is not None and (descriptor := job.try_hand_over(self._wait)) is not None:
+            if self._has_pipes and job is not None and (order := job.try_hand_over(self._wait)) is not None:
                 self._ordered = job
-                os.write(self._orders, _ORDER.pack(descriptor))
+                os.write(self._orders, order)
                 return
             self._jobs.put(job)
             if self._has_pipes:
@@ -160,9 +178,9 @@ class SyncThread:
 
     def _take_outcome(self, job: SyncJob) -> StorageError | None:
         """Wait for compiled code to finish the job, and return its error or None."""
-        error_number, took_ns = _OUTCOME.unpack(os.read(self._outcomes, _OUTCOME.size))
+        step, error_number, took_ns = _OUTCOME.unpack(os.read(self._outcomes, _OUTCOME.size))
         self._ordered, job.took_s = None, took_ns / 1e9
-        return job.take_back(error_number)
+        return job.take_back(step, error_number)
 
     def _report(self) -> None:
         if (job := self._ordered) is not None:

@@ -7,7 +7,7 @@ The file also stores the bootstrap id, the first configuration, and two things t
 
 The file is always replaced as a whole, and is saved before any message of a new term is sent. An unreadable file is an
 error and never means "no vote", or the node could vote twice in a term. The file may be missing only while the journal
-has no entries.
+has no entries. The journal also records each term and vote, which reveals an older version of this file.
 """
 
 import secrets
@@ -74,6 +74,22 @@ class HardStateFile:
     @property
     def term_and_vote(self) -> tuple[int, str | None]:
         return self._body.term, self._body.voted_for
+
+    @property
+    def ballot(self) -> int:
+        """Return a number that rises with each new term, and again with the vote in that term."""
+        return 2 * self._body.term + (self._body.voted_for is not None)
+
+    def check_ballot(self, reached: int) -> None:
+        """Raise CorruptionError if this file is from before the ballot `reached`, which the journal has recorded."""
+        if self.ballot < reached:
+            forgotten = "voted in" if reached % 2 else "reached"
+            raise _damaged(f"it is an older version, from before this node {forgotten} term {reached // 2}")
+
+    @property
+    def has_met_peers(self) -> bool:
+        """Return whether this file shows that its node has run in a cluster. A newly restored one has not."""
+        return bool(self.voted_for or self.watermarks or self.bootstrap_config)
 
     @property
     def incarnation(self) -> int:

@@ -12,6 +12,8 @@ file, superblock.py for the metadata file, and journal_recovery.py for opening a
 4. A new file's name is synced together with its first entries, in the same SyncJob, and in any case before the next
    segment is written. So a segment that is missing before a written one was not lost by a power failure.
 5. Corrupt data that was rewritten (`rewrite`) counts as synced only after the next sync.
+6. A sync makes the entries durable, and then their last index (superblock_mirror.py). So the loss of a synced entry is
+   never mistaken for an interrupted write.
 """
 
 from bisect import bisect_right
@@ -92,8 +94,10 @@ class Journal:
         self.cut_count = 0  # The number of truncations and resets so far. Nothing else lets an entry be replaced.
         # All entries up to this index are on disk. Truncating, resetting or rewriting lowers it.
         self.synced_index = self.last_index
-        # Raft's commit index. It is saved with each sync, for offline tools such as `raftpay recover`.
+        # The highest commit index that this node has known, even before a restart.
         self.committed_index = min(superblock.now.committed_index, self.last_index)
+        # The same, as far as it would survive a power failure.
+        self._durable_committed_index = self.committed_index
         self._cache = PayloadCache(self.last_index + 1, options.cache_bytes)
         self.recovery = JournalRecovery()
 
@@ -204,6 +208,10 @@ class Journal:
     def superblock_file(self) -> DiskFile:
         return self._superblock.file
 
+    @property
+    def mirror_file(self) -> DiskFile:
+        return self._superblock.mirror.file
+
     def reading(self, number: int) -> ExpectedSegment | None:
         """Return what a segment must contain on disk, so that another thread can check it. None means it is gone."""
         segment = next((segment for segment in self._segments if segment.number == number), None)
@@ -312,19 +320,52 @@ class Journal:
         if segment.end >= self._prepare_at:
             self._prepare_next()
 
-    def begin_sync(self) -> SyncJob | None:
+    @property
+    def ballot(self) -> int:
+        """Return how far the hard state is known to have come."""
+        return self._superblock.now.ballot
+
+    def record_ballot(self, ballot: int) -> None:
+        """Durably record how far the hard state has come, so that an older version of it is noticed."""
+        if ballot > self.ballot:
+            self._store(self._superblock.store_in_mirror, ballot=ballot)
+
+    def record_commit(self, index: int) -> None:
+        """Record that the entries up to `index` are committed. That survives a kill, and the next sync saves it."""
+        if index > self.committed_index:
+            self.committed_index = index
+            self._store(self._superblock.store, committed_index=min(index, self._superblock.now.synced_index))
+
+    def _store(self, store: Callable[..., None], **changes: int) -> None:
+        if self._failure is not None:
+            raise self._refusal()
+        try:
+            store(**changes)
+        except StorageError as error:
+            self._failure = error
+            raise
+
+    def _marks_at(self, index: int) -> dict[str, int]:
+        """Return the superblock's fields for a journal that is synced up to `index`."""
+        committed_index = min(self.committed_index, index)
+        return {"synced_index": index, "synced_term": self.term_at(index), "committed_index": committed_index}
+
+    def begin_sync(self, *, saves_commit: bool = False) -> SyncJob | None:
         """Return a job that fsyncs the unsynced entries, or None if there are none.
 
+        With `saves_commit`, a commit index that is not durable yet is reason enough for a job.
         Run the job in any thread, and then call `complete_sync`.
         """
         if self._failure is not None:
             raise self._refusal()
-        if self.synced_index >= self.last_index:
+        is_commit_due = saves_commit and self._durable_committed_index < self.committed_index
+        if self.synced_index >= self.last_index and not is_commit_due:
             return None
         place = len(self._segments) - 1
         while place > 0 and self._segments[place].first_index > self.synced_index + 1:
             place -= 1
-        job = SyncJob(self._disk, self._gate, self.last_index, self._segments[place:])
+        mark = self._superblock.mirror_write(**self._marks_at(self.last_index))
+        job = SyncJob(self._disk, self._gate, self._segments[place:], mark)
         self._jobs.append(job)
         return job
 
@@ -345,12 +386,12 @@ class Journal:
             for segment in job.segments:
                 segment.is_linked = True
         if job.index > self.synced_index:
-            self.synced_index = job.index
-            try:
-                self._superblock.store(synced_index=job.index, committed_index=self.committed_index)
-            except StorageError as error:
-                self._failure = error
-                raise
+            self._store(self._superblock.store, **self._marks_at(job.index))
+        # A truncation or compaction during the job has outdated the slot that the job wrote.
+        if not job.is_marked or job.mark.slot.sequence != self._superblock.now.sequence:
+            self._store(self._superblock.store_in_mirror)
+        self.synced_index = max(self.synced_index, job.index)
+        self._durable_committed_index = job.mark.slot.committed_index
         return self.synced_index
 
     def sync(self) -> int:
@@ -402,11 +443,7 @@ class Journal:
             return
         victims, self._segments = self._segments[:kept], self._segments[kept:]
         self.first_index = self._segments[0].first_index
-        try:
-            self._superblock.store_durably(first_segment=self._segments[0].number)
-        except StorageError as error:
-            self._failure = error
-            raise
+        self._store(self._superblock.store_durably, first_segment=self._segments[0].number)
         self._obsolete.extend(segment.file for segment in victims)
         self._cache.drop_before(self.first_index)
         self._close_retired()
@@ -461,7 +498,9 @@ class Journal:
 
         After a crash between those two actions, the next start does the rename.
         """
-        self._superblock.store_durably(first_segment=header.number, synced_index=header.first_index - 1)
+        self._superblock.store_durably(
+            first_segment=header.number, synced_index=header.first_index - 1, synced_term=header.previous_term
+        )
         name = segment_name(header.number)
         self._disk.rename(RESET_NAME, name)
         self._disk.fsync_folder("journal")
@@ -568,7 +607,7 @@ class Journal:
             self._disk.fsync_folder("journal")
         start, stop = segment.offset_of(index), segment.end
         self._superblock.store_durably(
-            truncate_segment=segment.number, truncate_offset=start, synced_index=min(self.synced_index, index - 1)
+            truncate_segment=segment.number, truncate_offset=start, **self._marks_at(min(self.synced_index, index - 1))
         )
         self._allocator.cancel()
         place = self._segments.index(segment) + 1

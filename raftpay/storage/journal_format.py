@@ -46,6 +46,7 @@ SUPERBLOCK_SLOT_BYTES: Final = 4096
 _SUPERBLOCK_MAGIC = b"raftpayM"
 _SUPERBLOCK = struct.Struct("<8sIQQIQQQQ")
 _U64 = struct.Struct("<Q")
+_TERMS = struct.Struct("<QQ")
 
 
 def cluster_hash(cluster_id: str) -> int:
@@ -205,6 +206,13 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     truncate_segment: int  # The segment in which a truncation may be incomplete, or 0 if there is none.
     truncate_offset: int  # The byte offset in `truncate_segment` from which that segment is being erased.
     committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
+    synced_term: int = 0  # The term of the entry at `synced_index`, or 0 from a release up to 0.6.0.
+    ballot: int = 0  # The hard state has come at least this far (`HardStateFile.ballot`).
+
+    @property
+    def age(self) -> tuple[int, ...]:
+        """Return a key that is higher for a slot that was written later."""
+        return self.sequence, self.synced_index, self.committed_index, self.ballot
 
     def encode(self) -> bytes:
         body = _SUPERBLOCK.pack(
@@ -218,23 +226,41 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
             self.truncate_segment,
             self.truncate_offset,
         )
-        body += _U32.pack(crc32c(body))
+        first_crc = crc32c(body)
+        body += _U32.pack(first_crc)
         # Append `committed_index` with a second crc, because earlier releases read only up to the first crc.
         body += _U64.pack(self.committed_index)
-        return body + _U32.pack(crc32c(body))
+        # An earlier release overwrites only the start of a slot. The seed of the third crc then invalidates the rest.
+        terms = _TERMS.pack(self.synced_term, self.ballot)
+        return b"".join((body, _U32.pack(crc32c(body)), terms, _U32.pack(crc32c(terms, first_crc))))
+
+
+def try_read_superblock_slot(data: bytes, name: str, cluster: int) -> SuperblockSlot | None:
+    """Decode a slot of the file `name`. Raises FormatVersionError, or DataDirectoryError for another cluster's."""
+    if (found := decode_superblock_slot(data)) is None:
+        return None
+    version, slot = found
+    check_version(name, version)
+    check_cluster(name, slot.cluster, cluster)
+    return slot
 
 
 def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
     """Return a slot's format version and content, or None if the slot is empty or corrupt."""
     if len(data) < _SUPERBLOCK.size + 4 or data[:8] != _SUPERBLOCK_MAGIC:
         return None
-    if crc32c(data[: _SUPERBLOCK.size]) != _U32.unpack_from(data, _SUPERBLOCK.size)[0]:
+    first_crc = crc32c(data[: _SUPERBLOCK.size])
+    if first_crc != _U32.unpack_from(data, _SUPERBLOCK.size)[0]:
         return None
     _, version, *values = _SUPERBLOCK.unpack_from(data)
     place = _SUPERBLOCK.size + 4
     end = place + _U64.size
     if data[end : end + 4] == _U32.pack(crc32c(data[:end])):
         values += _U64.unpack_from(data, place)
+        place = end + 4
+        end = place + _TERMS.size
+        if data[end : end + 4] == _U32.pack(crc32c(data[place:end], first_crc)):
+            values += _TERMS.unpack_from(data, place)
     return version, SuperblockSlot(*values)
 
 

@@ -10,11 +10,10 @@
 3. Entries kept beyond D are rewritten and synced before they are relied on. After a failed fsync in the previous
    process, they may exist only in the page cache. The superblock is rewritten first for a similar reason: a killed
    process may not have synced it, and a power failure could then revive a truncation that was completed long ago.
+4. The superblock also has the term of its last synced entry. If the journal has another term there, it is an older
+   version, from before a truncation.
 
-One ambiguity remains. An entry may be synced just before a power failure, with no later record or superblock on disk to
-prove that. If the disk also zeroes the end of one of its sectors, writes the entry to the wrong file, or loses the
-newest segment, the entry is mistaken for a torn tail. This cannot happen if only the process is killed, because the
-page cache keeps the superblock.
+No entry is acknowledged before the superblock's mirror durably records it, so a torn tail has no acknowledged entry.
 """
 
 from collections.abc import Sequence
@@ -57,8 +56,7 @@ class JournalRecovery:
         parts = [f"{self.entries} entries in {self.segments} segments, {self.bytes_scanned} bytes checked"]
         if self.torn_file:
             parts.append(
-                f"removed a torn tail from entry {self.torn_index} on ({self.torn_file}, byte {self.torn_offset}); "
-                "it was never acknowledged"
+                f"removed a torn tail from entry {self.torn_index} on ({self.torn_file}, byte {self.torn_offset})"
             )
         if self.finished_truncation:
             parts.append("completed a truncation interrupted by a crash")
@@ -234,6 +232,7 @@ class _Scan:
 
     def judge(self) -> None:
         """Raise CorruptionError if the scan found a fault, unless an unsynced, interrupted write explains it."""
+        self.check_synced_term()
         fault = self.fault
         if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.misplaced):
             return
@@ -242,6 +241,18 @@ class _Scan:
             f"entries up to {self.durable_index} were synced",
             advice=REBUILD_ADVICE,
         )
+
+    def check_synced_term(self) -> None:
+        now = self.superblock.now
+        for segment in self.segments:
+            if now.synced_term and segment.first_index <= now.synced_index <= segment.last_index:
+                term = segment.terms[now.synced_index - segment.first_index]
+                if term != now.synced_term:
+                    raise CorruptionError(
+                        f"{segment.file.name} is an older version: entry {now.synced_index} has term {term}, and was "
+                        f"synced with term {now.synced_term}",
+                        advice=REBUILD_ADVICE,
+                    )
 
     def cut(self) -> None:
         """Erase the torn tail and everything after it, and remove preallocated segments that were never used."""
@@ -274,7 +285,7 @@ class _Scan:
         self.disk.fsync_folder("journal")
         last_index = self.next_index - 1
         if last_index > self.superblock.now.synced_index:
-            self.superblock.store_durably(synced_index=last_index)
+            self.superblock.store_durably(synced_index=last_index, synced_term=self.segments[-1].last_term)
 
     def close(self, kept: Sequence[JournalSegment] = ()) -> None:
         keepers = [segment.file for segment in kept]
@@ -303,6 +314,8 @@ def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], J
         superblock.store_durably()
         # A killed process may have removed segments without syncing the folder. They must not return.
         disk.fsync_folder("journal")
+        # It may also have created the mirror without syncing its name.
+        disk.fsync_folder("")
         scan.finish_reset()
         scan.finish_compaction()
         scan.finish_truncation()

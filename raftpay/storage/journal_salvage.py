@@ -7,7 +7,8 @@ An index and a term identify an entry on every node (Raft paper 5.3). If the ter
 those of its neighbours differ, it is taken only from a peer that has the next known entry, and so has the same log.
 The end of the log is found by placing the fetched entries where they were, until no damaged bytes are left.
 
-A journal whose records are out of order, as after a misdirected write, or whose superblock is lost, is not salvaged.
+These journals are not salvaged: one whose records are out of order, as after a misdirected write; one with entries that
+a truncation had removed, from an older version of a file; and one that has lost its superblock with the mirror.
 """
 
 from bisect import bisect_right
@@ -51,6 +52,8 @@ class Gap:
     index: int
     terms: range
     witnesses: tuple[EntryId, ...] = ()
+    # So many entries right after this one are lacking too, and the same terms and witnesses hold for them.
+    following_count: int = 0
 
 
 class _Span(NamedTuple):
@@ -87,6 +90,10 @@ class SalvagedJournal:
         # The term of the entry before each of these segments, by its index.
         self._terms_before_segments: dict[int, int] = {}
         self._salt = self._synced_index = 0
+        # How far the hard state is known to have come.
+        self.ballot = 0
+        # The number of entries that have come from peers.
+        self.filled_count = 0
         # The last entry with an intact header. If there is none, it is the entry before the last segment.
         self.last_found = EntryId(0, 0)
         try:
@@ -111,6 +118,7 @@ class SalvagedJournal:
         with closing(self._open_superblock()) as superblock:
             now = superblock.now
         self._salt, self._synced_index = now.salt, now.synced_index
+        self.ballot = now.ballot
         if now.truncate_segment or self._disk.exists(RESET_NAME):
             raise CorruptionError("a truncation could not be completed")
         numbers = filter(None, map(segment_number, self._disk.list("journal")))
@@ -131,6 +139,9 @@ class SalvagedJournal:
                 self._records[header.index] = _Record(header.term, payload, span)
                 self._synced_index = max(self._synced_index, header.durable_index)
                 self.last_found = EntryId(header.index, header.term)
+        for index, term in (*self._terms_before_segments.items(), (now.synced_index, now.synced_term)):
+            if term and self.term_at(index) not in (None, term):
+                raise CorruptionError(f"entry {index} is from before a truncation")
 
     def _span_of(self, index: int) -> _Span | None:
         return self._records[index].span if index in self._records else None
@@ -155,6 +166,17 @@ class SalvagedJournal:
             raise CorruptionError(f"entry {index} is damaged")
         return Entry(index, self._records[index].term, payload)
 
+    def entries(self, first: int, last: int, *, bytes_max: int) -> list[Entry]:
+        found = [self.entry(first)]
+        left_bytes = bytes_max - _record_bytes(len(found[0].payload))
+        for index in range(first + 1, last + 1):
+            if (payload := self._payload_at(index)) is None or (
+                left_bytes := left_bytes - _record_bytes(len(payload))
+            ) < 0:
+                break
+            found.append(self.entry(index))
+        return found
+
     def indexes_starting_with(self, byte: int) -> list[int]:
         return [index for index in self._found if (self._payload_at(index) or b"")[:1] == bytes((byte,))]
 
@@ -174,6 +196,9 @@ class SalvagedJournal:
             else:
                 yield self._gap_after(before, current_term)
 
+    def first_gap(self, snapshot: EntryId, current_term: int) -> Gap | None:
+        return next(self.gaps(snapshot, current_term), None)
+
     def _conflicts_with(self, snapshot: EntryId) -> bool:
         """Return whether the log differs from the snapshot's, so that none of its later entries can be committed."""
         if (term := self.term_at(snapshot.log_index)) is not None:
@@ -190,15 +215,31 @@ class SalvagedJournal:
         if (term := self.term_at(index)) is not None:
             return Gap(index, range(term, term + 1))
         if (later := self._next_found(index)) is not None:
+            last_index = later.log_index - 1
+            may_be_stale = self._is_cut_short(before.log_index, later.log_index)
             # A segment's header names the entry before it, which more peers have.
             if (term := self._terms_before_segments.get(later.log_index - 1)) is not None:
                 later = EntryId(later.log_index - 1, term)
-            witnesses: tuple[EntryId, ...] = (later,)
+            witnesses: tuple[EntryId, ...] = (before, later) if may_be_stale else (later,)
         else:
             # The end of the log is lost. The log of the current term's leader may replace it, as in replication.
             later = EntryId(max(index, self._synced_index), current_term)
             witnesses = (before, later) if before.log_index else (later,)
-        return Gap(index, range(before.term, later.term + 1), () if before.term == later.term else witnesses)
+            last_index = later.log_index
+        if before.term == later.term:
+            witnesses = ()
+        return Gap(index, range(before.term, later.term + 1), witnesses, last_index - index)
+
+    def _is_cut_short(self, index: int, next_index: int) -> bool:
+        """Return whether a segment ends with entry `index`, although the next one begins only with `next_index`.
+
+        It may then be an older version of its file, whose last entries were replaced since.
+        """
+        span = self._span_of(index)
+        if span is None or self._next_found(index - 1) != (index, self.term_at(index)):
+            return False
+        is_last = not self._segments[span.number][span.stop :].strip(b"\0")
+        return is_last and self._segment_starts.get(next_index) == span.number + 1
 
     def _ends_before(self, index: int) -> bool:
         """Return whether an entry that is not intact was never written, or only by an interrupted, unsynced write."""
@@ -233,6 +274,7 @@ class SalvagedJournal:
         if span is not None and (span.stop - span.start != size or not _are_adjacent(span, self._span_of(index + 1))):
             return False
         self._records[index] = _Record(term, payload, span)
+        self.filled_count += 1
         self.last_index = max(self.last_index, index)
         # Later entries that were fetched first get their places now.
         while span and (later := self._records.get(index + 1)) and later.span is None:
@@ -258,13 +300,17 @@ class SalvagedJournal:
         """
         assert self.is_usable
         before, last = self._kept(snapshot)
+        assert last >= self._synced_index or self._conflicts_with(snapshot), (
+            f"the repaired journal ends with entry {last}, but entry {self._synced_index} may have been acknowledged"
+        )
+        last_term = snapshot.term if last == snapshot.log_index else self._records[last].term
         with closing(self._open_superblock()) as superblock:
             number = max([superblock.now.first_segment, *self._segments]) + 2
             header = SegmentHeader(self._cluster, number, before.log_index + 1, before.term)
             name = RESET_NAME.removesuffix(temporary_name(""))
             run_steps(write_temporary(self._disk, name, self._encode(header, last)))
             self._disk.fsync_folder("journal")
-            superblock.store_durably(first_segment=number, synced_index=last)
+            superblock.store_durably(first_segment=number, synced_index=last, synced_term=last_term)
 
     def _kept(self, snapshot: EntryId) -> tuple[EntryId, int]:
         """Return the entry before the first one to keep, and the last index. Peers may need the old entries too."""

@@ -1,47 +1,52 @@
 """The journal's superblock: a small preallocated file (`journal/marks`) with three copies, or *slots*, of metadata.
 
-The metadata is the salt of the records' crcs, which segments are compacted away, any unfinished truncation, and how far
-the journal was synced and committed. The valid slot with the highest sequence number is current. The third slot wins a
-tie.
+The metadata is the salt of the records' crcs, which segments are compacted away, any unfinished truncation, how far the
+journal was synced and committed, and the node's last vote. A mirror outside the folder has four more slots
+(superblock_mirror.py). The valid slot with the highest sequence number is current. Among equals, it is the one that has
+come furthest.
 
-`store_durably` writes the first two slots and syncs after each, so that neither a torn write nor a flipped bit brings
-back an older state. `store` writes only the third slot, without a sync. That write survives a killed process, but a
-power failure may tear it. `store` does not raise the sequence number, because earlier releases ignore the third slot,
-and their next durable write must take precedence over it.
+| method | writes | survives | raises the sequence number |
+| --- | --- | --- | --- |
+| `store_durably` | the first two slots and the mirror, with a sync after each | a power failure | yes |
+| `store_in_mirror`, `mirror_write` | the mirror, with a sync | a power failure | no |
+| `store` | the third slot, without a sync | a killed process | no |
+
+Only `store_durably` may lower a field. The others keep the sequence number, because earlier releases ignore their
+slots, and the next durable write of such a release must take precedence.
 """
 
 from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.journal_format import (
-    SUPERBLOCK_SLOT_BYTES,
-    SuperblockSlot,
-    check_cluster,
-    check_version,
-    decode_superblock_slot,
-)
+from raftpay.storage.journal_format import SUPERBLOCK_SLOT_BYTES, SuperblockSlot, try_read_superblock_slot
 from raftpay.storage.segment import segment_number
+from raftpay.storage.superblock_mirror import MIRROR_NAME, MirrorWrite, SuperblockMirror
 
 SUPERBLOCK_NAME = "journal/marks"
 _DURABLE_SLOTS: Final = (0, 1)
 _HINT_SLOT: Final = 2
+_FILE_BYTES: Final = 3 * SUPERBLOCK_SLOT_BYTES
 
 
 class Superblock:
-    """The open superblock file, which stores the journal's metadata. `now` is its current content."""
+    """The open superblock file and its mirror, which store the journal's metadata. `now` is its current content."""
 
-    __slots__ = ("_durable_slots", "_file", "now")
+    __slots__ = ("_durable_slots", "_file", "mirror", "now")
 
-    def __init__(self, file: DiskFile, now: SuperblockSlot, durable_slots: Sequence[int] = _DURABLE_SLOTS) -> None:
+    def __init__(
+        self, file: DiskFile, mirror: SuperblockMirror, now: SuperblockSlot, durable_slots: Sequence[int]
+    ) -> None:
         self._file = file
-        self._durable_slots = (
-            durable_slots  # Durable writes go to these two slots in this order, the older or damaged one first.
-        )
+        self.mirror = mirror
+        # Durable writes go to these two slots in this order, the older or damaged one first.
+        self._durable_slots = durable_slots
         self.now = now
 
     @classmethod
@@ -54,49 +59,31 @@ class Superblock:
             raise CorruptionError(
                 f"{SUPERBLOCK_NAME} is missing or was never completed, but there are segments", advice=REBUILD_ADVICE
             )
-        if disk.exists(SUPERBLOCK_NAME):
-            disk.remove(SUPERBLOCK_NAME)
-        file = disk.create(SUPERBLOCK_NAME)
-        file.preallocate(3 * SUPERBLOCK_SLOT_BYTES)
-        superblock = cls(file, SuperblockSlot(0, cluster, disk.random_u32(), 1, 0, 0, 0))
+        first = SuperblockSlot(0, cluster, disk.random_u32(), 1, 0, 0, 0)
+        superblock = cls(_create_file(disk), SuperblockMirror(disk, cluster), first, _DURABLE_SLOTS)
         superblock.store_durably()
-        disk.fsync_folder("journal")
         return superblock
 
     @classmethod
     def open(cls, disk: Disk, cluster: int) -> "Superblock | None":
-        """Open the superblock, or return None if it was never completely written.
+        """Open the superblock, or return None if it was never completely written. A lost one is read from its mirror.
 
         Raises DataDirectoryError for another cluster's file. May also raise CorruptionError or FormatVersionError.
         """
-        if not disk.exists(SUPERBLOCK_NAME):
-            return None
-        file = disk.open(SUPERBLOCK_NAME)
-        try:
-            parts = [
-                file.pread(SUPERBLOCK_SLOT_BYTES, place * SUPERBLOCK_SLOT_BYTES)
-                for place in (*_DURABLE_SLOTS, _HINT_SLOT)
-            ]
-            found = {
-                place: known for place, part in enumerate(parts) if (known := decode_superblock_slot(part)) is not None
-            }
-            for version, slot in found.values():
-                check_version(SUPERBLOCK_NAME, version)
-                check_cluster(SUPERBLOCK_NAME, slot.cluster, cluster)
-            if found.keys().isdisjoint(_DURABLE_SLOTS) and all(any(parts[place]) for place in _DURABLE_SLOTS):
-                raise CorruptionError(
-                    f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged",
-                    advice=REBUILD_ADVICE,
-                )
-        except StorageError:
-            file.close()
-            raise
-        if not found:
-            file.close()
-            return None
-        age = {place: slot.sequence for place, (_, slot) in found.items()}
-        newest = max(age, key=lambda place: (age[place], place))
-        return cls(file, found[newest][1], sorted(_DURABLE_SLOTS, key=lambda place: age.get(place, -1)))
+        with ExitStack() as opened:
+            mirror = opened.enter_context(closing(SuperblockMirror(disk, cluster)))
+            try:
+                found = _read_slots(disk, cluster)
+            except CorruptionError:
+                if not mirror.found:
+                    raise
+                found = {}
+            if not found and not mirror.found:
+                return None
+            now = _current([*found.values(), *mirror.found.values()])
+            file = disk.open(SUPERBLOCK_NAME) if found else _create_file(disk)
+            opened.pop_all()
+        return cls(file, mirror, now, sorted(_DURABLE_SLOTS, key=lambda at: found[at].sequence if at in found else -1))
 
     def store(self, **changes: int) -> None:
         """Update these fields without an fsync, so that a power failure may lose the update."""
@@ -108,11 +95,21 @@ class Superblock:
             return
 
     def store_durably(self, **changes: int) -> None:
-        """Update these fields durably. Two copies are written and synced in turn, so that a crash leaves one intact."""
+        """Update these fields durably. The copies are written and synced in turn, so that a crash leaves one intact."""
         for place in self._durable_slots:
             self.now = replace(self.now, sequence=self.now.sequence + 1, **changes)
             self._write(place)
             self._file.fdatasync()
+        self.mirror.store(self.now)
+
+    def store_in_mirror(self, **changes: int) -> None:
+        """Raise these fields durably, with a single fsync."""
+        self.now = replace(self.now, **changes)
+        self.mirror.store(self.now)
+
+    def mirror_write(self, **changes: int) -> MirrorWrite:
+        """Return the write with which another thread can raise these fields durably."""
+        return self.mirror.next_write(replace(self.now, **changes))
 
     def _write(self, place: int) -> None:
         self._file.pwrite(self.now.encode(), place * SUPERBLOCK_SLOT_BYTES)
@@ -123,3 +120,36 @@ class Superblock:
 
     def close(self) -> None:
         self._file.close()
+        self.mirror.close()
+
+
+def _create_file(disk: Disk) -> DiskFile:
+    disk.make_folder("journal")
+    if disk.exists(SUPERBLOCK_NAME):
+        disk.remove(SUPERBLOCK_NAME)
+    file = disk.create(SUPERBLOCK_NAME)
+    file.preallocate(_FILE_BYTES)
+    disk.fsync_folder("journal")
+    return file
+
+
+def _read_slots(disk: Disk, cluster: int) -> dict[int, SuperblockSlot]:
+    """Return the valid slots by their place. Raises CorruptionError if no interrupted write explains the others."""
+    if not disk.exists(SUPERBLOCK_NAME):
+        return {}
+    with closing(disk.open(SUPERBLOCK_NAME)) as file:
+        parts = [file.pread(SUPERBLOCK_SLOT_BYTES, offset) for offset in range(0, _FILE_BYTES, SUPERBLOCK_SLOT_BYTES)]
+    slots = (try_read_superblock_slot(part, SUPERBLOCK_NAME, cluster) for part in parts)
+    found = {place: slot for place, slot in enumerate(slots) if slot is not None}
+    if found.keys().isdisjoint(_DURABLE_SLOTS) and all(any(parts[place]) for place in _DURABLE_SLOTS):
+        raise CorruptionError(
+            f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged", advice=REBUILD_ADVICE
+        )
+    return found
+
+
+def _current(slots: list[SuperblockSlot]) -> SuperblockSlot:
+    if len({slot.salt for slot in slots}) > 1:
+        raise CorruptionError(f"the folder journal is not the one that {MIRROR_NAME} describes", advice=REBUILD_ADVICE)
+    # A vote may have been stored during an fsync, whose slot is then the newest but lacks that vote.
+    return replace(max(slots, key=attrgetter("age")), ballot=max(slot.ballot for slot in slots))

@@ -139,7 +139,7 @@ def test_a_node_without_room_for_its_repair_says_so_and_starts_once_there_is(run
             await cluster.start("n2", sizes=SIZES)
 
             with monkeypatch.context() as patch:
-                patch.setattr("raftpay.replica.start_repair.write_chunk", refuse)
+                patch.setattr("raftpay.replica.repair.files.write_chunk", refuse)
                 with pytest.raises(DiskFullError, match=r"Free some space, and start this node again$"):
                     await cluster.start("n1", sizes=SIZES)
             await cluster.start("n1", sizes=SIZES)

@@ -67,7 +67,7 @@ LOSES_ENTRIES: dict[str, Callable[[Running], object]] = {
     "segment deleted": lambda node: (node.path / FIRST).unlink(),
     "segment emptied": lambda node: (node.path / FIRST).write_bytes(b""),
     "segment renamed over": lambda node: (node.older / FIRST).rename(node.path / FIRST),
-    "marks deleted": lambda node: (node.path / "journal/marks").unlink(),
+    "marks deleted": lambda node: [(node.path / name).unlink() for name in ("journal/marks", "journal-marks")],
     "older copy written over": lambda node: shutil.copytree(node.older, node.path, dirs_exist_ok=True),
     "older copy mounted over": swap_directory,
 }
@@ -110,7 +110,7 @@ def test_a_node_starts_once_its_journal_is_back(node: Running) -> None:
     assert not (node.path / "lost-files").exists()
 
 
-@pytest.mark.parametrize("name", ["hard_state", "identity", "lock", "older hard_state", "empty hard_state"])
+@pytest.mark.parametrize("name", ["hard_state", "identity", "lock", "journal-marks", "older hard_state", "empty hard_state"])
 def test_beside_an_intact_journal_the_small_files_are_written_again(node: Running, name: str) -> None:
     if name.startswith("older"):
         shutil.copyfile(node.older / "hard_state", node.path / "hard_state")

@@ -71,6 +71,7 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, i
                 job = submit()
                 assert await reports.get() == (job, None)
                 assert job.took_s > 0
+                assert journal.mirror_file.pread(len(job.mark.data), job.mark.offset) == job.mark.data
                 assert journal.complete_sync(job) == journal.last_index
                 assert (job in in_python) == (job.syncs_folder or len(job.segments) > 1 or not IS_COMPILED)
         assert reports.empty()
@@ -80,14 +81,17 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, i
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others may sync /dev/null")
-def test_a_failed_fsync_is_reported_and_final(journal, run, either_thread):
+@pytest.mark.parametrize("is_mirror", [False, True], ids=["segment", "mirror"])
+def test_a_failed_fsync_is_reported_and_final(journal, run, either_thread, is_mirror):
+    file = journal.mirror_file if is_mirror else journal.segments[-1].file
+
     async def scenario():
         async with syncing(journal) as (submit, reports):
             cannot_be_synced = os.open(os.devnull, os.O_RDWR)
-            os.dup2(cannot_be_synced, journal.segments[-1].file.fileno())
+            os.dup2(cannot_be_synced, file.fileno())
             os.close(cannot_be_synced)
             job, error = submit(), (await reports.get())[1]
-        assert str(error).startswith(f"syncing {job.segments[0].file.name}: ")
+        assert str(error).startswith(f"syncing {file.name}: ")
         with pytest.raises(StorageError, match="accepts nothing more"):
             journal.complete_sync(job)
         assert journal.synced_index == 1
@@ -120,7 +124,7 @@ def test_a_wrapped_fdatasync_is_called(journal, run, monkeypatch):
         async with syncing(journal) as (submit, reports):
             job = submit()
             await reports.get()
-        assert calls == [job.segments[0].file.fileno()]
+        assert calls == [job.segments[0].file.fileno(), journal.mirror_file.fileno()]
 
     run(scenario())
 

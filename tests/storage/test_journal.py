@@ -248,7 +248,7 @@ def test_a_gap_or_a_falling_term_is_our_own_mistake() -> None:
 
 
 def test_a_full_disk_refuses_the_append_and_recovers_when_room_returns() -> None:
-    disk = SimDisk(capacity_bytes=24_096)
+    disk = SimDisk(capacity_bytes=40_480)
     journal = Journal.open(disk, TINY)
 
     with pytest.raises(DiskFullError, match=r"journal/\d+\.seg"):
@@ -267,7 +267,7 @@ def test_a_full_disk_refuses_the_append_and_recovers_when_room_returns() -> None
 
 
 def test_no_new_segment_is_taken_while_the_reserve_is_not_whole() -> None:
-    disk = SimDisk(capacity_bytes=30_000)
+    disk = SimDisk(capacity_bytes=46_384)
     options = replace(TINY, reserve_bytes=8000)
     journal = Journal.open(disk, options)
     disk.remove("reserve")

@@ -28,6 +28,7 @@ from raftpay.storage.journal_format import (
     encode_record,
     find_headers,
 )
+from raftpay.storage.superblock_mirror import MIRROR_NAME
 from raftpay_lab.sim.world.disk import PowerLossError, SimDisk
 from tests.storage.journal_model import TINY
 
@@ -51,7 +52,8 @@ def overwrite(disk: SimDisk, name: str, offset: int, data: bytes) -> None:
 
 
 def forget_hint(disk: SimDisk) -> None:
-    """The marks do not know what was synced, as after a power loss before the kernel wrote them back."""
+    """The marks do not know what was synced, as after a power loss under a release without their mirror."""
+    disk.remove(MIRROR_NAME)
     overwrite(disk, "journal/marks", 2 * SUPERBLOCK_SLOT_BYTES, bytes(SUPERBLOCK_SLOT_BYTES))
 
 
@@ -321,6 +323,7 @@ def test_a_journal_whose_marks_are_lost_is_corruption() -> None:
     disk = SimDisk()
     journal_of(disk, 8, synced=8).close()
     disk.remove("journal/marks")
+    disk.remove(MIRROR_NAME)
 
     with pytest.raises(CorruptionError, match="journal/marks is missing"):
         Journal.open(disk, TINY)
@@ -330,9 +333,11 @@ def test_one_damaged_slot_of_the_marks_is_survived_and_two_are_not() -> None:
     disk = SimDisk()
     journal_of(disk, 8, synced=8).close()
 
+    disk.remove(MIRROR_NAME)
     disk.flip_bit("journal/marks", 30)
     assert Journal.open(disk, TINY).last_index == 8
 
+    disk.remove(MIRROR_NAME)
     disk.flip_bit("journal/marks", 31)
     disk.flip_bit("journal/marks", 4096 + 30)
     with pytest.raises(CorruptionError, match="journal/marks: both slots"):
@@ -405,13 +410,15 @@ def test_a_segment_under_another_name_is_corruption() -> None:
     assert first == "journal/00000001.seg"
 
 
-@pytest.mark.parametrize("name", ["journal/00000001.seg", "journal/marks"])
+@pytest.mark.parametrize("name", ["journal/00000001.seg", "journal/marks", MIRROR_NAME])
 def test_a_format_that_is_not_known_is_named(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimDisk()
     with monkeypatch.context() as patch:
         patch.setattr("raftpay.storage.journal_format.FORMAT_VERSION", FORMAT_VERSION + 1)
         journal_of(disk, 8, synced=8).close()
-    if name != "journal/marks":
+    if name != MIRROR_NAME:
+        disk.remove(MIRROR_NAME)
+    if name.endswith(".seg"):
         other = SimDisk()
         Journal.open(other, TINY).close()
         overwrite(disk, "journal/marks", 0, other.open("journal/marks").pread(1 << 20, 0))
@@ -446,6 +453,7 @@ def test_a_sector_that_cannot_be_read_is_named_and_nothing_starts(offset: int) -
 def test_marks_that_cannot_be_read_are_no_new_journal() -> None:
     disk = SimDisk()
     journal_of(disk, 8, synced=8).close()
+    disk.remove(MIRROR_NAME)
     disk.fail_sectors("journal/marks", 0, 1)
 
     with pytest.raises(UnreadableError, match="reading journal/marks at byte 0"):

@@ -3,15 +3,15 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from itertools import combinations
+from dataclasses import dataclass
+from itertools import combinations, takewhile
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from raftpay.errors import CorruptionError
 from raftpay.raft.io.file_transfer import entry_name
-from raftpay.replica.start_repair import _Damage, _Fetcher
+from raftpay.replica.repair.entries import EntryFetcher
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import cluster_hash, encode_record
@@ -50,26 +50,50 @@ def salvaged(disk: SimDisk) -> SalvagedJournal:
     return SalvagedJournal(disk, cluster_hash(TINY.cluster_id))
 
 
-class DamagedLog(SimpleNamespace):
+@dataclass
+class Peer:
+    """Serves the entries that `read` finds by their names."""
+
+    read: Callable[[str], bytes | None]
+    snapshots: Sequence[EntryId] = ()
+    requests: int = 0
+
+    async def read_entries(self, _peer: str, first: EntryId, count: int) -> list[bytes]:
+        self.requests += 1
+        return list(takewhile(bool, (self.read(entry_name(first.log_index + at, first.term)) for at in range(count))))
+
+    async def list_snapshots(self, _peer: str) -> Sequence[EntryId]:
+        return self.snapshots
+
+
+@dataclass
+class DamagedLog:
     """A damaged journal with its snapshot and term, but without the other files of a data directory."""
 
-    store = None
-    first_gap = _Damage.first_gap
-    has_log = _Damage.has_log
+    journal: SalvagedJournal
+    base: EntryId
+    term: int
+
+    @property
+    def first_gap(self) -> Gap | None:
+        return self.journal.first_gap(self.base, self.term)
+
+    def fetcher(self, peer: Peer) -> EntryFetcher:
+        return EntryFetcher(
+            journal=self.journal,
+            base=self.base,
+            current_term=self.term,
+            peers=peer,
+            peer="n2",
+            is_stopping=lambda: False,
+        )
 
     def ask(self, read: Callable[[str], bytes | None], snapshots: Sequence[EntryId] = ()) -> None:
-        async def read_from_peer(_peer: str, name: str, _size_max: int) -> bytes | None:
-            return read(name)
-
-        async def list_snapshots(_peer: str) -> Sequence[EntryId]:
-            return snapshots
-
-        peers = SimpleNamespace(read=read_from_peer, list_snapshots=list_snapshots)
-        asyncio.run(_Fetcher(self, peers, 1000, lambda: False)._fetch_entries("n2"))
+        asyncio.run(self.fetcher(Peer(read, snapshots)).fill_gaps())
 
 
 def damaged_log(disk: SimDisk, snapshot: EntryId = NO_SNAPSHOT, term: int = 4) -> DamagedLog:
-    return DamagedLog(journal=salvaged(disk), base=snapshot, hard_state=SimpleNamespace(term=term))
+    return DamagedLog(salvaged(disk), snapshot, term)
 
 
 def served(log: list[Entry]) -> dict[str, bytes]:
@@ -139,6 +163,7 @@ def test_real_files_behind_a_lost_segment_are_kept_until_a_peer_fills_the_hole(t
         lost = journal._segments[-2]
     # A power cut loses the hint of what was synced, which is written without an fsync.
     (tmp_path / "journal/marks").write_bytes(marks)
+    (tmp_path / "journal-marks").unlink()
     (tmp_path / lost.file.name).unlink()
 
     assert repair(disk, []).index == lost.first_index
@@ -179,7 +204,7 @@ def test_a_lost_end_is_taken_from_a_peer_whose_log_begins_right_after_the_same_s
     damage = damaged_log(disk, snapshot)
 
     damage.ask(served(log[3:]).get, snapshots=[EntryId(2, 1)])
-    assert damage.first_gap == Gap(4, range(1, 5), (snapshot, EntryId(8, 4)))
+    assert damage.first_gap == Gap(4, range(1, 5), (snapshot, EntryId(8, 4)), following_count=4)
     damage.ask(served(log[3:]).get, snapshots=[snapshot])
     assert damage.first_gap is None
     damage.journal.write(snapshot)
@@ -189,14 +214,9 @@ def test_a_lost_end_is_taken_from_a_peer_whose_log_begins_right_after_the_same_s
 
 def test_a_peers_snapshot_does_not_stand_in_for_the_entry_after_a_gap() -> None:
     snapshot = EntryId(3, 1)
+    fetcher = DamagedLog(None, snapshot, 4).fetcher(Peer({}.get, [snapshot]))
 
-    async def answer(value: object) -> object:
-        return value
-
-    peers = SimpleNamespace(read=lambda *_: answer(None), list_snapshots=lambda _peer: answer([snapshot]))
-    fetcher = _Fetcher(DamagedLog(base=snapshot), peers, 1000, lambda: False)
-
-    assert not asyncio.run(fetcher._has("n2", [snapshot]))
+    assert not asyncio.run(fetcher._has([snapshot]))
 
 
 def test_a_journal_without_any_intact_entry_is_repaired() -> None:
@@ -337,6 +357,7 @@ def test_a_journal_with_a_misplaced_entry_is_not_salvaged() -> None:
 def test_a_journal_without_its_superblock_is_not_salvaged() -> None:
     disk = disk_with(log_of(TERMS))
     disk.lose("journal/marks")
+    disk.lose("journal-marks")
 
     assert not salvaged(disk).is_usable
 

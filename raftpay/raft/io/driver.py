@@ -106,7 +106,8 @@ class Driver:
             if is_timer:
                 self._engine.tick()
                 self._on_tick()
-                self.sync()
+                # Each fsync saves the commit index. So only the last commit before a pause needs one of its own.
+                self.sync(saves_commit=self._ticked_s - self._sync_begun_s > self._engine.options.heartbeat_s)
             elif self._is_acknowledging and self._engine.state.role == FOLLOWER:
                 # Do not apply entries now. That would hold the GIL, delay the fsync thread, and so delay our reply to
                 # the leader. `_step` runs again when the fsync ends.
@@ -124,11 +125,11 @@ class Driver:
             # Apply the remaining entries in the next loop iteration, so that messages are handled in between.
             self._step_soon()
 
-    def sync(self) -> None:
+    def sync(self, *, saves_commit: bool = False) -> None:
         """Start an fsync of the new entries. If an fsync is running, the next one starts when it ends."""
         if self._is_syncing or self._syncs is None:
             return
-        job = self._journal.begin_sync()
+        job = self._journal.begin_sync(saves_commit=saves_commit)
         if job is not None:
             self._is_syncing = self._is_acknowledging = True
             self._sync_begun_s = self._now()

@@ -8,7 +8,14 @@ import asyncio
 import re
 from collections.abc import Callable
 
-from raftpay.raft.io.file_transfer import FILE_MESSAGES, SNAPSHOT_LIST_NAME, TIMEOUT_S, FileTransfers
+from raftpay.raft.io.file_transfer import (
+    FILE_MESSAGES,
+    SNAPSHOT_LIST_NAME,
+    TIMEOUT_S,
+    Download,
+    FileTransfers,
+    entry_name,
+)
 from raftpay.raft.io.transport import PeerEvents, PeerNetwork
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import Hello, Message
@@ -20,6 +27,8 @@ from raftpay.storage.journal_salvage import EntryId
 
 _TICK_S = 0.02
 _LIST_BYTES_MAX = 1 << 20
+# The engine adds a byte to each payload, so the limit on an entry needs some slack.
+_ENTRY_SLACK_BYTES = 1024
 _SNAPSHOT = re.compile(rb"([0-9]{1,20})-([0-9]{1,20})\.snap")
 
 
@@ -36,6 +45,7 @@ class FilePeer:
     ) -> None:
         now = asyncio.get_running_loop().time
         self._membership = membership = Membership(options, log, now)
+        self._entry_bytes_max = options.entry_bytes_max
         self.addresses = membership.addresses(0)
         # The peers to which a connection is open, or ever was.
         self._reached: set[str] = set()
@@ -50,7 +60,7 @@ class FilePeer:
             hello=membership.hello,
             hello_received=self._hello_received,
             received=self._received,
-            receiving=_ignore,
+            receiving=self._receiving,
             connected=self._connected,
             disconnected=self._reached.discard,
             hung_up=_ignore,
@@ -95,25 +105,37 @@ class FilePeer:
 
     async def fetch(self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None]) -> bool:
         """Fetch a file as `FileTransfers.fetch` does, and return whether the peer has delivered all of it."""
-        senders: list[str | None] = []
-        self._files.fetch(name, size_max, take, senders.append, peers={peer} & {*self.reached})
-        await self._serve_until(lambda: bool(senders))
-        if peer in self._reached and self._files.now() - self._files.heard_s.get(peer, 0.0) > TIMEOUT_S:
-            self._silent.add(peer)
-        return senders[0] is not None
+        return await self._try_download(peer, name, size_max, take, 0) is not None
 
-    async def read(self, peer: str, name: str, size_max: int) -> bytes | None:
-        """Fetch a file or an entry into memory. Return None if the peer has not delivered it."""
+    async def read_entries(self, peer: str, first: EntryId, count: int) -> list[bytes]:
+        """Return the payloads of at most `count` entries of one term, or [] if the peer has not delivered the first."""
+        return await self._read(peer, entry_name(*first), self._entry_bytes_max + _ENTRY_SLACK_BYTES, count - 1)
+
+    async def _read(self, peer: str, name: str, size_max: int, following_count: int) -> list[bytes]:
         data = bytearray()
 
         def take(chunk: bytes, offset: int) -> None:
             data[offset:] = chunk
 
-        return bytes(data) if await self.fetch(peer, name, size_max, take) else None
+        download = await self._try_download(peer, name, size_max, take, following_count)
+        return [] if download is None else [bytes(data), *download.following]
+
+    async def _try_download(
+        self, peer: str, name: str, size_max: int, take: Callable[[bytes, int], None], following_count: int
+    ) -> Download | None:
+        senders: list[str | None] = []
+        download = Download(name, size_max, take, senders.append, [peer] if peer in self.reached else [])
+        download.following_count = following_count
+        download.following_bytes = self._entry_bytes_max
+        self._files.begin(download)
+        await self._serve_until(lambda: bool(senders))
+        if peer in self._reached and self._files.now() - self._files.heard_s.get(peer, 0.0) > TIMEOUT_S:
+            self._silent.add(peer)
+        return None if senders[0] is None else download
 
     async def list_snapshots(self, peer: str) -> list[EntryId]:
         """Return the last entry of each snapshot that the peer has, intact or not."""
-        names = await self.read(peer, SNAPSHOT_LIST_NAME, _LIST_BYTES_MAX) or b""
+        names = b"".join(await self._read(peer, SNAPSHOT_LIST_NAME, _LIST_BYTES_MAX, 0))
         return [EntryId(int(index), int(term)) for index, term in _SNAPSHOT.findall(names)]
 
     async def _serve_until(self, is_over: Callable[[], bool]) -> None:
@@ -134,6 +156,10 @@ class FilePeer:
         self._reached.add(peer)
         self.ever_reached.add(peer)
         self._files.reconnected(peer)
+
+    def _receiving(self, peer: str) -> None:
+        """Keep waiting for a long reply that is arriving over a slow link."""
+        self._files.heard_s[peer] = self._files.now()
 
     def _received(self, peer: str, message: Message) -> None:
         self._silent.discard(peer)

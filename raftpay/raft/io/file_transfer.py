@@ -33,6 +33,8 @@ WAITING_MAX: Final = 4096
 CATCH_UP_S: Final = 0.05
 # No snapshot has this name. A node answers it with the names of its snapshots, and 0.5.0 as it does any unknown file.
 SNAPSHOT_LIST_NAME: Final = f"{SNAPSHOTS_FOLDER}/0-0.snap"
+# A node sends at most this many entries along with a requested one, so that it is not kept from its other work.
+FOLLOWING_COUNT_MAX: Final = 8192
 _ENTRY: Final = re.compile(r"entry/([0-9]+)-([0-9]+)")
 
 
@@ -80,6 +82,10 @@ class Download:
     asked_bytes: int = 0
     # The size of the file, or None until the first chunk arrives.
     total_bytes: int | None = None
+    # For an entry: how many later ones are wanted, within how many bytes, and the payloads of those that have come.
+    following_count: int = 0
+    following_bytes: int = 0
+    following: tuple[bytes, ...] = ()
 
     @property
     def is_fully_requested(self) -> bool:
@@ -176,12 +182,14 @@ class FileTransfers:
         delivered the file, or None if none did. Files longer than `size_max` are refused. `have_bytes` resumes an
         earlier fetch from the same peers.
         """
-        download = Download(name, size_max, take, done, list(peers), have_bytes, have_bytes)
+        return self.begin(Download(name, size_max, take, done, list(peers), have_bytes, have_bytes))
+
+    def begin(self, download: Download) -> Download:
         if download.peers:
             self.downloads.append(download)
             self._ask()
         else:
-            done(None)
+            download.done(None)
         return download
 
     def cancel(self, downloads: Iterable[Download]) -> None:
@@ -199,7 +207,10 @@ class FileTransfers:
                 size = self.options.chunk_bytes
                 if download.total_bytes is not None:
                     size = min(size, download.total_bytes - download.asked_bytes)
-                self.send(download.peers[0], FileFetch(download.name, download.asked_bytes, size))
+                request = FileFetch(
+                    download.name, download.asked_bytes, size, download.following_count, download.following_bytes
+                )
+                self.send(download.peers[0], request)
                 download.asked_bytes += size
                 room -= size
 
@@ -222,6 +233,8 @@ class FileTransfers:
         except DiskFullError:
             self._end(download, None)
             return
+        if not chunk.offset:
+            download.following = chunk.following[: download.following_count]
         download.have_bytes, download.total_bytes = end, chunk.total_bytes
         download.asked_bytes = max(download.asked_bytes, end)
         if end == chunk.total_bytes:
@@ -251,7 +264,7 @@ class FileTransfers:
             chunk = self._chunk(messages.popleft())
             if messages:
                 self.waiting[peer] = messages
-            self.rate.spend(len(chunk.data), now_s)
+            self.rate.spend(len(chunk.data) + sum(map(len, chunk.following)), now_s)
             self.send(peer, chunk)
 
     def _chunk(self, message: FileFetch) -> FileChunk:
@@ -262,7 +275,22 @@ class FileTransfers:
             data, size = b"", 0
             if isinstance(error, CorruptionError):
                 self._report_damaged(message.name)
-        return FileChunk(message.name, message.offset, size, data)
+        if entry is None or not size or message.offset:
+            return FileChunk(message.name, message.offset, size, data)
+        return FileChunk(message.name, 0, size, data, self._following(message, int(entry[1]), int(entry[2])))
+
+    def _following(self, message: FileFetch, index: int, term: int) -> tuple[bytes, ...]:
+        """Return the payloads of the entries after `index` that have its term. They end before any damaged entry."""
+        count = min(message.following_count, FOLLOWING_COUNT_MAX, self.journal.last_index - index)
+        bytes_max = min(message.following_bytes, WINDOW_BYTES)
+        while count:
+            try:
+                entries = self.journal.entries(index + 1, index + count, bytes_max=bytes_max)
+            except StorageError:
+                count //= 2  # The damage is reported when the peer asks for that very entry.
+            else:
+                return tuple(entry.payload for entry in entries if entry.term == term)
+        return ()
 
     def _entry(self, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
         journal = self.journal

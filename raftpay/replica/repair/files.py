@@ -1,0 +1,113 @@
+"""Fetches files and snapshots for a node that cannot start. Each is verified before it is put in place."""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftpay.errors import CorruptionError, DiskFullError
+from raftpay.history.missing import is_partial, read_marker
+from raftpay.log import log_line
+from raftpay.raft.io.file_peer import FilePeer
+from raftpay.raft.io.file_transfer import write_chunk
+from raftpay.replica.repair.survey import Inventory
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.journal_salvage import EntryId
+from raftpay.storage.snapshots import (
+    SnapshotResult,
+    StateFile,
+    expand_file_lists,
+    first_to_fetch,
+    is_segment_file,
+    part_name,
+    snapshot_name,
+)
+
+logger = logging.getLogger("raftpay.node")
+
+REPAIRED: Final = "repaired at the start"
+_SNAPSHOT_BYTES_MAX: Final = 1 << 40
+_SNAPSHOT_PART: Final = part_name(b"")
+
+
+class FileFetcher:
+    """Asks the connected peers, and tells `inventory` what has come. Its methods may raise DiskFullError."""
+
+    def __init__(self, inventory: Inventory, peers: FilePeer, is_stopping: Callable[[], bool]) -> None:
+        self._inventory = inventory
+        self._store = inventory.store
+        self._peers = peers
+        self._is_stopping = is_stopping
+
+    async def try_fetch(self, file: StateFile) -> bool:
+        part = part_name(file.digest)
+        for peer in () if self._is_stopping() else self._peers.reached:
+            if await self._try_download(peer, file.name, file.size_bytes, part):
+                with suppress(CorruptionError):
+                    run_steps(self._store.receive_file(part, file))
+                    self._inventory.note_fetched(file)
+                    log_line(logger, logging.WARNING, REPAIRED, file=file.name, peer=peer)
+                    return True
+        self._store.forget([part])
+        return False
+
+    async def fetch_snapshot_with(self, index: int) -> None:
+        """Fetch the peers' newest snapshot that covers entry `index`, if there is one whose files can be had."""
+        offers = [(last, peer) for peer in self._peers.reached for last in await self._peers.list_snapshots(peer)]
+        for last, peer in sorted(offers, reverse=True):
+            # A newer state would hide from the node that its disk is an old copy, which has forgotten its votes.
+            if last.log_index < index or self._peers.is_old_copy or await self._try_fetch_snapshot(peer, last):
+                return
+
+    async def _try_fetch_snapshot(self, peer: str, last: EntryId) -> bool:
+        hard_state = self._inventory.hard_state
+        written = SnapshotResult()
+        log_line(logger, logging.INFO, "fetching a snapshot", peer=peer, index=last.log_index)
+        with suppress(CorruptionError):
+            is_here = await self._try_download(peer, snapshot_name(*last), _SNAPSHOT_BYTES_MAX, _SNAPSHOT_PART)
+            if is_here and await self._try_fetch_named_files():
+                # No entry of a node is ever from a later term than the node's own.
+                if last.term > hard_state.term:
+                    hard_state.save(last.term, None)
+                run_steps(self._store.receive(_SNAPSHOT_PART, *last, written))
+        self._store.forget([_SNAPSHOT_PART])
+        if written.info is None:
+            return False
+        self._inventory.note_snapshot(written.info)
+        log_line(logger, logging.WARNING, REPAIRED, file=written.info.name, peer=peer)
+        return True
+
+    async def _try_fetch_named_files(self) -> bool:
+        disk = self._store.disk
+        fetched = set[StateFile]()
+        # A node that is still fetching its history goes on with that once it runs.
+        marked = expand_file_lists(disk, read_marker(disk) if is_partial(disk) else ())
+        postponed = {file.name for file, _ in marked if is_segment_file(file.name)}
+        while True:
+            lacking = list[StateFile]()
+            run_steps(self._store.lacking(_SNAPSHOT_PART, lacking))
+            lacking = [file for file in lacking if file.name not in postponed]
+            if not lacking:
+                return True
+            for file in first_to_fetch(lacking):
+                if file in fetched or not await self.try_fetch(file):
+                    self._inventory.note_unavailable(file)
+                    return False
+                fetched.add(file)
+
+    async def _try_download(self, peer: str, name: str, size_max: int, part: str) -> bool:
+        """Return whether the peer has delivered the file into `part`."""
+        errors: list[DiskFullError] = []
+
+        def take(chunk: bytes, offset: int) -> None:
+            try:
+                write_chunk(self._store.disk, part, chunk, offset)
+            except DiskFullError as error:
+                errors.append(error)
+                raise
+
+        is_here = await self._peers.fetch(peer, name, size_max, take)
+        if errors:
+            self._store.forget([part])
+            raise DiskFullError(f"no room to repair {name}: {errors[0]}. Free some space, and start this node again")
+        return is_here

@@ -1,0 +1,119 @@
+"""Finds out what a data directory lacks for a start, and keeps track of what the peers have given it since."""
+
+from raftpay.errors import CorruptionError
+from raftpay.history.chain import DERIVED_FOLDER, is_catalog, lookup_of, number_in
+from raftpay.history.chain_reader import try_read_lookup_header
+from raftpay.history.files import is_intact
+from raftpay.history.missing import is_partial, read_marker
+from raftpay.replica.repair.plan import JournalState, Survey
+from raftpay.storage.disk import Disk
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.journal_salvage import EntryId, Gap, SalvagedJournal
+from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists, is_segment_file
+from raftpay.storage.table_files import is_table_file
+
+
+class Inventory:
+    """The usable and the damaged parts of a directory whose start has failed with `error`.
+
+    It changes the disk only as that start has: it completes operations that a crash has interrupted. Raises
+    CorruptionError if the hard state is damaged, because no peer knows for whom this node has voted.
+    """
+
+    def __init__(self, disk: Disk, options: JournalOptions, error: CorruptionError) -> None:
+        self.hard_state = HardStateFile.open(disk, options.cluster_id)
+        self.store = SnapshotStore.open(disk, options.cluster_id)
+        self.journal = SalvagedJournal(disk, self.store.cluster)
+        self.hard_state.check_ballot(self.journal.ballot)
+        # Opening a journal that is gone would create an empty one.
+        self._does_journal_open = self.journal.is_usable and _does_open(disk, options)
+        self.snapshots = [info for info in (self.store.newest, self.store.previous) if info is not None]
+        self.fetched: list[str] = []
+        self._blamed = error.files
+        self._damaged = _damaged_files(self.store, error.files)
+
+    @property
+    def base(self) -> EntryId:
+        """Return the last entry of the newest snapshot that has its table files. Loading reads no details."""
+        lacking = {name for name in self._damaged if not name.endswith(".details")}
+        usable = (info for info in self.snapshots if lacking.isdisjoint(file.name for file in info.header.table_files))
+        return max((EntryId(info.index, info.term) for info in usable), default=EntryId(0, 0))
+
+    @property
+    def first_gap(self) -> Gap | None:
+        return self.journal.first_gap(self.base, self.hard_state.term)
+
+    def survey(self) -> Survey:
+        return Survey(
+            journal=self._journal_state(),
+            damaged_files=tuple(self._damaged.values()),
+            unnamed_history=self._unnamed_history(),
+            unusable_snapshots=tuple(info.name for info in self.snapshots if info.index > self.base.log_index),
+            has_fetched=bool(self.fetched),
+        )
+
+    def note_fetched(self, file: StateFile) -> None:
+        self._damaged.pop(file.name, None)
+        self.fetched.append(file.name)
+
+    def note_unavailable(self, file: StateFile) -> None:
+        """Record that a peer's snapshot was given up for lack of this file."""
+        self._damaged.setdefault(file.name, file)
+
+    def note_snapshot(self, info: SnapshotInfo) -> None:
+        self.snapshots = [info, *(other for other in self.snapshots if other.name != info.name)]
+        self.fetched.append(info.name)
+
+    def _journal_state(self) -> JournalState:
+        if not self.journal.is_usable:
+            return JournalState.UNUSABLE
+        if self.first_gap is not None:
+            return JournalState.HAS_GAP
+        is_on_disk = self._does_journal_open and not self.journal.filled_count
+        return JournalState.INTACT if is_on_disk else JournalState.SALVAGED
+
+    def _unnamed_history(self) -> tuple[str, ...]:
+        disk = self.store.disk
+        named = {file.name for info in self.snapshots for file, _ in expand_file_lists(disk, info.header.files)}
+        unnamed = [name for name in self._blamed if is_segment_file(name) and name not in named]
+        if not unnamed:
+            return ()
+        # A start trusts a catalog without looking for its segments, so the catalogs must go first.
+        derived = (f"{DERIVED_FOLDER}/{name}" for name in disk.list(DERIVED_FOLDER))
+        catalogs = [name for name in derived if is_catalog(name) and number_in(name) >= min(map(number_in, unnamed))]
+        return (*catalogs, *filter(disk.exists, unnamed))
+
+
+def _does_open(disk: Disk, options: JournalOptions) -> bool:
+    try:
+        Journal.open(disk, options).close()
+    except CorruptionError:
+        return False
+    return True
+
+
+def _damaged_files(store: SnapshotStore, blamed: tuple[str, ...]) -> dict[str, StateFile]:
+    """Return the named files that are missing or damaged. Of the history, read only what a start has to read."""
+    disk = store.disk
+    try:
+        marked = read_marker(disk) if is_partial(disk) else []
+    except CorruptionError:
+        return {}  # No peer has this node's marker, so nothing that is fetched would let it start.
+    # A node that is still fetching history can start without the marked segments, but needs all later ones.
+    postponed_max = max((number_in(file.name) for file in marked), default=-1)
+    named = [file for info in (store.newest, store.previous) if info for file in info.header.files]
+    named += [file for file in marked if not is_segment_file(file.name)]
+    damaged = dict[str, StateFile]()
+    for file, is_here in expand_file_lists(disk, dict.fromkeys(named)):
+        if is_here:
+            is_damaged = (file.name in blamed or _is_read_at_start(disk, file.name)) and not is_intact(disk, file)
+        else:
+            is_damaged = not (is_segment_file(file.name) and number_in(file.name) <= postponed_max)
+        if is_damaged:
+            damaged.setdefault(file.name, file)
+    return damaged
+
+
+def _is_read_at_start(disk: Disk, name: str) -> bool:
+    return is_table_file(name) or (is_segment_file(name) and try_read_lookup_header(disk, lookup_of(name)) is None)
