@@ -15,11 +15,14 @@ from typing import Final
 
 from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.config import ClusterConfig
-from raftpay.errors import DataDirectoryError, LocalClusterError
+from raftpay.errors import DataDirectoryError, LocalClusterError, StorageError
 from raftpay.history.missing import is_partial
+from raftpay.raft.rules.membership import saved_watermarks
 from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
+from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.marker_files import forget_history_key
+from raftpay.storage.overlay import OverlayDisk
 
 _PAUSE_S: Final = 0.1
 # These errors mean that the directory cannot be renamed: it is a mount point, or its parent is not writable.
@@ -39,6 +42,7 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
         if not is_unused:
             raise DataDirectoryError(f"{name} is running: stop it first. Nothing was put aside")
     if leader_within_s is not None:
+        _check_not_forked(path, config.cluster_id, name)
         _wait_served(config, name, leader_within_s)
     if not path.is_dir() or not contents(path):
         return None
@@ -51,6 +55,18 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
         raise storage_error(error, f"moving {path} aside") from error
     finally:
         os.close(lock)
+
+
+def _check_not_forked(path: Path, cluster_id: str, name: str) -> None:
+    try:
+        watermarks = saved_watermarks(HardStateFile.open(OverlayDisk(path), cluster_id))
+    except StorageError:
+        return  # Such damage is the usual reason for a rebuild.
+    if forked := [peer for peer, known in sorted(watermarks.items()) if known.fork_index]:
+        raise LocalClusterError(
+            f"{name} has another log than {', '.join(forked)}, and may have the only copy of some payments. Nothing "
+            'was put aside: see "The log has forked" in the runbook'
+        )
 
 
 def _try_rename(path: Path, stamp: str) -> Path | None:

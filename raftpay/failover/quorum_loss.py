@@ -14,6 +14,7 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from enum import StrEnum
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +36,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.money.units import units_in
 from raftpay.raft.configurations import Member, voters
 from raftpay.raft.log import RaftLog, align_journal, holds_entry
+from raftpay.raft.outline import try_find_fork
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, events_in, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between
@@ -103,6 +105,7 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
             raise Rejected(
                 f"these directories are not from one cluster: {of}. Name the directories of one cluster only"
             )
+        _check_no_fork(logs)
         best, committed_index = best_log([logs[path] for path in sorted(logs, key=_lacks_history)])
         survivors = {log: _describe(path, log) for path, log in logs.items()}
         ((cluster_id, bootstrap_id),) = found
@@ -114,6 +117,16 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
             members=dict(best.configurations.members),
             committed_index=committed_index,
         )
+
+
+def _check_no_fork(logs: dict[Path, RaftLog]) -> None:
+    """Raise Rejected if no one log can have all committed entries."""
+    for one, other in combinations(logs, 2):
+        if (index := try_find_fork(logs[one].outline(), logs[other].outline())) is not None:
+            raise Rejected(
+                f"from entry {index:,} on, {one} has another log than {other}. Name the directories of one side only: "
+                'see "The log has forked" in the runbook'
+            )
 
 
 def _lacks_history(path: Path) -> bool:
@@ -146,8 +159,6 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
         journal = Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))
         opened.callback(journal.close)
         snapshot = align_journal(journal, SnapshotStore.open(disk, cluster_id))
-        if snapshot is not None:
-            journal.committed_index = max(journal.committed_index, snapshot.index)
         return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
     except CorruptionError as error:
         # The usual advice to rebuild the node is removed, because there may be no peers left to rebuild it from.

@@ -68,6 +68,18 @@ class HealthCondition:
 
 # The conditions are listed from most to least urgent, and findings are sorted in this order.
 CONDITIONS: Final = {
+    "log_forked": HealthCondition(
+        "the nodes have different payments",
+        Alert("LogForked", "30s"),
+        "Keep every data directory as it is, because each side may have the only copy of its payments. Stop all "
+        'nodes, and merge the two sides as the runbook says under "The log has forked".',
+        when="A node's disk was replaced by an older copy, and that node helped to elect a leader before it met a "
+        "node that knew better.",
+        effect="The ledger that takes payments may lack acknowledged ones.",
+        exit_code=1,
+        is_critical=True,
+        check=lambda status: status.fork,
+    ),
     "entry_failed": HealthCondition(
         "{node} cannot apply a log entry",
         Alert("EntryFailed", "1m", 'max_over_time(raftpay_condition{condition="entry_failed"}[2m]) == 1'),

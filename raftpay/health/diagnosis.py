@@ -59,6 +59,10 @@ def diagnose_cluster(
     if any(one.condition == "backup_stalled" for one in findings):
         findings = [one for one in findings if one.condition != "cannot_back_up"]
     findings.sort(key=lambda one: (one.effect != STOPPED, _ORDER[one.condition]))
+    if forks := [one for one in findings if one.condition == "log_forked"]:
+        # Advice for lesser findings, such as to rebuild a node that lags, could destroy the only copy of a payment.
+        fork = replace(forks[0], evidence=" ".join(one.evidence for one in forks))
+        findings = [fork, *(one for one in findings if one.effect == STOPPED)]
     leader = moment.leader
     return Diagnosis(
         summary=_summary(moment, findings, pending),

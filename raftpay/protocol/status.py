@@ -135,6 +135,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     accounts_max, open_holds_max: the quotas in the node's file, or 0 for none. Those of the leader apply.
     failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
     history: the progress of fetching sealed history; None if the node has all of it.
+    fork: from which members the node's committed log differs, after a disk was rolled back; otherwise "".
     """
 
     name: str
@@ -193,6 +194,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     accounts_max: int = 0
     open_holds_max: int = 0
     history: HistoryInfo | None = None
+    fork: str = ""
     data_directory: str
     pid: int
 

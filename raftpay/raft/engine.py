@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.errors import EngineStoppedError, NotLeaderError
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.host import RaftHost
@@ -45,6 +47,7 @@ from raftpay.raft.rules.applier import Applier, ProposalDone
 from raftpay.raft.rules.bootstrap import Bootstrapper
 from raftpay.raft.rules.cross_checks import CrossChecks
 from raftpay.raft.rules.elections import Elections
+from raftpay.raft.rules.forks import Forks
 from raftpay.raft.rules.full_disks import FullDisks
 from raftpay.raft.rules.invariants import NodeInvariants
 from raftpay.raft.rules.member_changes import MemberChanges
@@ -52,7 +55,7 @@ from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.rules.read_index import PendingReads, ReadDone
 from raftpay.raft.rules.release_gate import ReleaseGate
-from raftpay.raft.rules.replication import FollowerLog, Replication
+from raftpay.raft.rules.replication import FollowerLog, Replication, try_find_committed_conflict
 from raftpay.raft.rules.spares import SparePolicy
 from raftpay.raft.rules.timing import Clock
 from raftpay.storage.snapshots import SnapshotInfo
@@ -104,7 +107,10 @@ class Engine:
         self.timeouts = self.membership.timeouts
         self.reads = PendingReads(first_number=rng.getrandbits(48))
         self._events = RaftEventLog(self.state, log.journal)
-        self.elections = Elections(self.state, log, self.membership, self.reads, rng, events=self._events)
+        self.forks = Forks(log, self.membership)
+        self.elections = Elections(
+            self.state, log, self.membership, self.reads, rng, events=self._events, forks=self.forks
+        )
         self.replication = Replication(options, log, self.state, self.membership)
         self.follower_log = FollowerLog(log, self.state, self._events)
         self._progress = ProgressWatch(self._events, self.state, self.membership, self.replication, snapshots)
@@ -198,7 +204,7 @@ class Engine:
         """Return the hello with which this node introduces itself to a peer."""
         # The hello says what the peer has acknowledged. Update that now: a peer that lost power never disconnected.
         self.replication.record_watermarks()
-        return self.membership.hello(receiver)
+        return replace(self.membership.hello(receiver), outline=self.log.outline())
 
     def hello_received(self, hello: Hello) -> None:
         """Handle the hello of a peer that has connected to this node."""
@@ -207,7 +213,10 @@ class Engine:
         self.replication.met(hello, is_replaced=is_replaced)
         if is_replaced:
             self.cross_checks.divergence.note_replaced(hello.sender)
-        if self.membership.watermarks.shows_rollback(hello.known):
+        self.forks.met(hello)
+        if self.role != FOLLOWER and self.elections.lacks_committed_entry:
+            self.state.step_down()
+        if hello.sender not in self.forks.peers and self.membership.watermarks.shows_rollback(hello.known):
             # The peer remembers more than our disk holds, so the disk was restored from an old copy. Become a learner.
             self.membership.renew()
             self.state.step_down()
@@ -402,6 +411,10 @@ class Engine:
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message from a peer. The caller then fsyncs the journal and ticks."""
+        if type(message) is Heartbeat and message.outline is not None:
+            self.forks.compare(peer, message.outline)
+        if peer in self.forks.peers:
+            return
         match message:
             case AppendEntries():
                 self._on_append_entries(peer, message)
@@ -448,6 +461,10 @@ class Engine:
         if not self.elections.is_led_by(peer, message.term):
             # Reply with our term, so that a stale leader learns that it must step down (PySyncObj defect S16).
             self._send(peer, AppendReply(self.term, False, 0, message.prev_index))
+            return
+        if (index := try_find_committed_conflict(self.log.journal, message)) is not None:
+            self.forks.record(peer, index)  # A leader of an earlier release sends no outline that would show this.
+            self.state.forget_leader()
             return
         reply = self.follower_log.append(message)
         self._check_members()
@@ -513,7 +530,9 @@ class Engine:
             if self.gate.was_used:
                 # Include an entry that is released but still waits here, so that a follower can show that it need not.
                 self._send(peer, Applied(max(self.applied_index, self.gate.passed_index)))
-            self._send(peer, heartbeat)
+            progress = self.replication.followers.get(peer)
+            is_matched = progress is not None and not progress.is_probing
+            self._send(peer, heartbeat if is_matched else replace(heartbeat, outline=self.log.outline()))
 
     def _send(self, peer: str, message: Message) -> None:
         self._invariants.check_message(peer, message)

@@ -20,6 +20,8 @@ from raftpay.raft.configurations import (
     decode_members,
     encode_members,
 )
+from raftpay.raft.messages import LogOutline
+from raftpay.raft.outline import TermStarts
 from raftpay.storage.advice import REBUILD_ADVICE
 from raftpay.storage.entry_types import MEMBERS as MEMBERS
 from raftpay.storage.entry_types import NO_OP as NO_OP
@@ -35,10 +37,18 @@ SLICE_BYTES_MAX: Final = 256 * 1024
 class RaftLog:
     """Combines one node's journal, hard state and configurations. PySyncObj calls the methods with camelCase names.
 
-    `snapshot` is the snapshot from which the state machine was restored, if any.
+    `snapshot` is the snapshot from which the state machine was restored, if any. A journal that `has_gaps` is under
+    repair, and its log has no outline.
     """
 
-    def __init__(self, journal: Journal, hard_state: HardStateFile, snapshot: SnapshotInfo | None = None) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        hard_state: HardStateFile,
+        snapshot: SnapshotInfo | None = None,
+        *,
+        has_gaps: bool = False,
+    ) -> None:
         self.journal = journal
         self.hard_state = hard_state
         self.configurations = Configurations()
@@ -49,6 +59,9 @@ class RaftLog:
         for index in journal.indexes_starting_with(MEMBERS[0]):
             if index > self.configurations.index:
                 self.configurations.append(index, decode_members(journal.entry(index).payload[1:]))
+        self.term_starts = TermStarts(snapshot)
+        if not has_gaps:
+            self.term_starts.read(journal)
         # A directory from an earlier release stores no bootstrap id, so derive it from the first configuration.
         self._bootstrap_id = hard_state.bootstrap_id or (
             bootstrap_id(hard_state.bootstrap_config) if hard_state.bootstrap_config else 0
@@ -58,6 +71,7 @@ class RaftLog:
         """Append an entry without fsyncing it. Raises DiskFullError with the log unchanged."""
         members = decode_members(command[1:]) if command[:1] == MEMBERS else None
         self.journal.append(idx, term, command)
+        self.term_starts.append(idx, term, command)
         if members is not None:
             self.configurations.append(idx, members)
 
@@ -80,6 +94,7 @@ class RaftLog:
         """
         if not keeps_log:
             self.journal.reset(info.index, info.term)
+            self.term_starts = TermStarts(info)
         self._install_members(info, keeps_log=keeps_log)
 
     def _install_members(self, info: SnapshotInfo, *, keeps_log: bool = False) -> None:
@@ -91,6 +106,11 @@ class RaftLog:
         """Durably remove the entries from `index` on."""
         self.journal.truncate_from(index)
         self.configurations.truncate_from(index)
+        self.term_starts.truncate_from(index)
+
+    def outline(self) -> LogOutline:
+        journal = self.journal
+        return LogOutline(self.hard_state.term, journal.committed_index, journal.last_index, self.term_starts.latest())
 
     def members_at(self, index: int) -> bytes | None:
         """Return the encoded configuration in force at `index`, for a snapshot, or None if it is unknown here."""
@@ -173,6 +193,7 @@ def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | 
         )
     if newest is not None and not holds_entry(journal, newest.index, newest.term):
         journal.reset(newest.index, newest.term)
+    journal.committed_index = max(journal.committed_index, reached)
     return newest
 
 

@@ -28,6 +28,28 @@ class Watermark(Struct, frozen=True, array_like=True):
     incarnation: Count
     term: Count
     index: Count
+    # An index from which the log on that disk has forked from the observer's (forks.py), or 0.
+    fork_index: Count = 0
+
+
+class TermStart(Struct, frozen=True, array_like=True):
+    """Says where a term begins in a log."""
+
+    term: Count
+    first_index: Index
+    # The term's first command, or 0 while it has none. The crc is 0 too if the beginning of the term is unknown.
+    command_index: Count = 0
+    command_crc: Count = 0
+
+
+class LogOutline(Struct, frozen=True, array_like=True):
+    """Describes a node's log briefly, so that a peer can tell whether it has forked from its own (outline.py)."""
+
+    # The node's current term.
+    term: Count
+    committed_index: Count
+    last_index: Count
+    starts: Annotated[tuple[TermStart, ...], Meta(min_length=1)]
 
 
 class Hello(Struct, frozen=True, array_like=True, tag=1):
@@ -59,6 +81,8 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     # The newest command version that the sender's release supports, or 0 if the release is too old to send this. It is
     # above `command_version` while an operator holds back the upgrade.
     known_version: Count = 0
+    # None from releases up to 0.6.0, and from a node that is repairing its log.
+    outline: LogOutline | None = None
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):
@@ -157,6 +181,8 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     round_trip_us: Count = 0
     # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
+    # The leader's log, until the follower's is known to match it.
+    outline: LogOutline | None = None
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):

@@ -152,7 +152,9 @@ class RaftNode:
             SnapshotOptions() if snapshots is None else snapshots.options,
             self._now,
             self._transport.send,
-            lambda: [peer.name for peer in self.peers() if peer.is_connected],
+            lambda: [
+                peer.name for peer in self.peers() if peer.is_connected and peer.name not in self._engine.forks.peers
+            ],
             lambda peer: peer in self._engine.state.reached,
         )
 
@@ -161,6 +163,7 @@ class RaftNode:
             parts,
             self.files,
             members=lambda index: self._engine.log.members_at(index),
+            term_starts=lambda index: self._engine.log.term_starts.encode_up_to(index),
             install=lambda info, become: self._engine.install(info, become),
             is_voter=lambda: self.is_voter,
             cluster_id=self.options.cluster_id,
@@ -368,6 +371,11 @@ class RaftNode:
     def dispute(self) -> str:
         """Return how the members' ledgers differ if no majority agrees on one, or ""."""
         return self._engine.cross_checks.divergence.dispute
+
+    @property
+    def fork(self) -> str:
+        """Return from which members this node's committed log differs, or "" if from none (rules/forks.py)."""
+        return self._engine.forks.evidence
 
     def record_digest(self, index: int, digest: int, turns: int) -> None:
         """Take the digest of this node's ledger after an entry, to compare it with those of the other members."""

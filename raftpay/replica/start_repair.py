@@ -92,7 +92,7 @@ class StartRepair:
 
     def _peers_of(self, inventory: Inventory) -> FilePeer:
         # The log is only read, with the methods that the two kinds of journal share.
-        log = RaftLog(cast(Journal, inventory.journal), inventory.hard_state, inventory.store.newest)
+        log = RaftLog(cast(Journal, inventory.journal), inventory.hard_state, inventory.store.newest, has_gaps=True)
         peers = FilePeer(self.raft, log, self.disk, self.options.snapshots, self.links)
         if not inventory.snapshots:
             # Without a snapshot the node may know only the founders, which can have been replaced long ago.

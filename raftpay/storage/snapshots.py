@@ -134,6 +134,8 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     members: bytes
     # The immutable files that the state needs. A `.list` file among them names further history files.
     files: list[StateFile]
+    # Where the latest terms of the log began (raft/outline.py). Releases up to 0.6.0 skip this, and do not write it.
+    term_starts: bytes = b""
 
     @property
     def table_files(self) -> list[StateFile]:

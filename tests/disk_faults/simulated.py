@@ -173,7 +173,7 @@ class Run:
         return any(process.raft.is_ready for process in self.running)
 
     def has_fork(self):
-        return any(getattr(process.raft, "fork", "") for process in self.running)
+        return any(process.raft.fork for process in self.running)
 
     def stop(self, member, *, is_clean):
         if is_clean:

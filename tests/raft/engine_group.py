@@ -283,6 +283,7 @@ class Lab:
             SnapshotParts(store, machine, BackgroundWorker(disk, self, 1, call_unguarded), self.snapshot_options),
             files,
             members=lambda index: self.members[name].engine.log.members_at(index),
+            term_starts=lambda index: self.members[name].engine.log.term_starts.encode_up_to(index),
             install=lambda info, become: self.members[name].engine.install(info, become),
             is_voter=lambda: self.members[name].engine.membership.counts_self,
             cluster_id=CLUSTER,

@@ -110,7 +110,9 @@ def test_a_node_starts_once_its_journal_is_back(node: Running) -> None:
     assert not (node.path / "lost-files").exists()
 
 
-@pytest.mark.parametrize("name", ["hard_state", "identity", "lock", "journal-marks", "older hard_state", "empty hard_state"])
+@pytest.mark.parametrize(
+    "name", ["hard_state", "identity", "lock", "journal-marks", "older hard_state", "empty hard_state"]
+)
 def test_beside_an_intact_journal_the_small_files_are_written_again(node: Running, name: str) -> None:
     if name.startswith("older"):
         shutil.copyfile(node.older / "hard_state", node.path / "hard_state")

@@ -86,8 +86,8 @@ def write_snapshot(
 class Snapshotter:
     """Takes snapshots when they are due, and replaces those that turn out to be corrupt.
 
-    `members` returns the encoded configuration at a log index, or None. `install` and `is_voter` are passed to
-    `SnapshotFetcher`.
+    `members` returns the encoded configuration at a log index, or None, and `term_starts` the encoded outline up to
+    there. `install` and `is_voter` are passed to `SnapshotFetcher`.
     """
 
     def __init__(
@@ -96,6 +96,7 @@ class Snapshotter:
         files: FileTransfers,
         *,
         members: Callable[[int], bytes | None],
+        term_starts: Callable[[int], bytes],
         install: Install,
         is_voter: Callable[[], bool],
         cluster_id: str,
@@ -104,6 +105,7 @@ class Snapshotter:
         self._now = files.now
         self._machine, self._run = parts.machine, parts.background.run
         self._members, self._cluster = members, cluster_hash(cluster_id)
+        self._term_starts = term_starts
         self.compaction = Compaction(files.journal, parts.store, parts.options, files.now)
         self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install, is_voter)
         files.on_damaged.append(self.doubt)
@@ -199,7 +201,8 @@ class Snapshotter:
         if members is None:
             return  # This node is joining, and does not know the configuration at this index yet.
         snapshot = self._machine.snapshot()
-        header = SnapshotHeader(self._cluster, index, self.compaction.journal.term_at(index), members, [])
+        term = self.compaction.journal.term_at(index)
+        header = SnapshotHeader(self._cluster, index, term, members, [], self._term_starts(index))
         written = SnapshotResult()
         self.is_writing = True
 

@@ -15,6 +15,7 @@ from raftpay.raft.configurations import regular_members, voters
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
+from raftpay.raft.rules.forks import Forks
 from raftpay.raft.rules.membership import Membership
 from raftpay.raft.rules.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.rules.read_index import PendingReads
@@ -39,11 +40,13 @@ class Elections:
         rng: random.Random,
         *,
         events: RaftEventLog,
+        forks: Forks,
     ) -> None:
         self._state, self._log, self._membership, self._reads = state, log, membership, reads
         self._now = state.now
         self._timeouts, self._rng = membership.timeouts, rng
         self._events = events
+        self._forks = forks
         # Why this node will campaign next. This is only logged.
         self._reason = _TIMED_OUT
         # The event loop has read the messages that arrived before this time. The driver advances it at each tick.
@@ -188,12 +191,18 @@ class Elections:
         if self._state.role == LEADER:
             self._events.note("elected", f"is elected in term {self._state.term} as the only {what}")
 
+    @property
+    def lacks_committed_entry(self) -> bool:
+        return self._forks.lacks_committed_entry(self._log.journal.last_term, self._log.journal.last_index)
+
     def _may_campaign(self) -> bool:
         """Return whether this node may campaign. A voter may, and so may a learner that keeps refusing pre-votes.
 
         The others may count this learner as a voter, because they lack the entry that demoted it. If they need its vote
         and its log is newer than theirs, only the learner can win (Raft thesis 4.2.2). Its own vote does not count.
         """
+        if self.lacks_committed_entry:
+            return False
         return self._membership.counts_self or (self._refusals >= REFUSALS_MIN and self._membership.is_learner)
 
     def _ask_for_pre_votes(self) -> Outgoing:
@@ -214,7 +223,8 @@ class Elections:
         # The only voter has every committed entry, even if a power cut has taken later ones that it had sent.
         is_up_to_date |= len(voters(self._membership.members)) == 1 and not self._membership.counts_self
         self._refusals += not is_up_to_date
-        granted = message.term > term and is_up_to_date and not self._has_leader()
+        is_complete = not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index)
+        granted = message.term > term and is_up_to_date and is_complete and not self._has_leader()
         return PreVoteReply(message.term if granted else term, granted)
 
     def note_granted_pre_vote(self, peer: str) -> None:
@@ -234,6 +244,8 @@ class Elections:
         journal, voted_for = self._log.journal, self._log.hard_state.voted_for
         if (message.last_log_term, message.last_log_index) < (journal.last_term, journal.last_index):
             return f"the log of {peer} is behind"
+        if self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index):
+            return f"the log of {peer} lacks an entry that another node has committed"
         if message.term < self._state.term or isinstance(message, PreVote):
             return f"term {message.term} has begun already"
         if message.term == self._state.term and voted_for not in (None, peer):
@@ -294,7 +306,8 @@ class Elections:
     def vote(self, peer: str, message: RequestVote) -> Outgoing:
         self._membership.watermarks.note(peer, term=message.term)
         votes: Outgoing = []
-        if message.term <= self._state.term or self.adopt_term(message.term):
+        has_term = message.term <= self._state.term or self.adopt_term(message.term)
+        if has_term and not self._forks.lacks_committed_entry(message.last_log_term, message.last_log_index):
             with contextlib.suppress(DiskFullError):  # A vote that cannot be saved is not granted.
                 votes = self._state.vote(peer, message)
         if votes:

@@ -13,6 +13,7 @@ import contextlib
 from collections.abc import Iterable, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from raftpay.errors import DiskFullError
 from raftpay.raft import configurations
@@ -22,8 +23,13 @@ from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.rules.history_copies import HistoryCopies
 from raftpay.raft.rules.timing import AdaptiveTimeouts, Clock
+from raftpay.storage.hard_state import HardStateFile
 
 _decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
+
+
+def saved_watermarks(hard_state: HardStateFile) -> dict[str, Watermark]:
+    return _decoder.decode(hard_state.watermarks) if hard_state.watermarks else {}
 
 
 class PeerWatermarks:
@@ -31,7 +37,7 @@ class PeerWatermarks:
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
-        self._known = _decoder.decode(log.hard_state.watermarks) if log.hard_state.watermarks else {}
+        self._known = saved_watermarks(log.hard_state)
 
     def of(self, peer: str) -> Watermark:
         """Return the highest term and index known of a peer's disk. All fields are 0 if it has never connected."""
@@ -47,7 +53,15 @@ class PeerWatermarks:
         """Record that a peer has reached this term, or has acknowledged this committed index."""
         known = self._known.get(peer)
         if known is not None and (term > known.term or index > known.index):
-            self._known[peer] = Watermark(known.incarnation, max(term, known.term), max(index, known.index))
+            self._known[peer] = replace(known, term=max(term, known.term), index=max(index, known.index))
+
+    def forks(self) -> dict[str, int]:
+        return {peer: known.fork_index for peer, known in self._known.items() if known.fork_index}
+
+    def save_fork(self, peer: str, index: int) -> None:
+        """Save from which index the log on a peer's disk has forked from this node's. 0 says that it has not."""
+        self._known[peer] = replace(self.of(peer), fork_index=index)
+        self.save()
 
     def shows_rollback(self, watermark: Watermark) -> bool:
         """Return whether this node's disk holds less than a peer saw on it earlier, and so is an old copy."""

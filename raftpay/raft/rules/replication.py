@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftpay.errors import DiskFullError, EngineStoppedError, ProtocolError
+from raftpay.errors import DiskFullError, ProtocolError
 from raftpay.raft.events import RaftEventLog
 from raftpay.raft.log import RaftLog, holds_entry
 from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderCrossCheck, LogEntry, Outgoing
@@ -274,7 +274,7 @@ class FollowerLog:
         if not matches_previous_entry(journal, prev, prev_term):
             return AppendReply(self._state.term, False, retry_after(journal, prev, commit_index), prev)
         self.verify(prev)
-        appended = append_entries(self._log, entries, prev, commit_index, self._events)
+        appended = append_entries(self._log, entries, prev, self._events)
         self.verify(appended)
         is_whole = appended == prev + len(entries)
         return self.acknowledge() if is_whole and (not entries or self.durable_index() == self.index) else None
@@ -310,6 +310,17 @@ class FollowerLog:
         return self.acknowledge() if is_owed else None
 
 
+def try_find_committed_conflict(journal: Journal, message: AppendEntries) -> int | None:
+    """Return the index of an entry that is committed here, and that has another term in the leader's message."""
+    known = range(max(2, journal.first_index - 1), journal.committed_index + 1)
+    if message.prev_index in known and journal.term_at(message.prev_index) != message.prev_term:
+        return message.prev_index
+    for entry in message.entries:
+        if entry.index in known and journal.term_at(entry.index) != entry.term:
+            return entry.index
+    return None
+
+
 def matches_previous_entry(journal: Journal, index: int, term: int) -> bool:
     """Return whether the journal has the entry that precedes those in the leader's message (Raft paper 5.3)."""
     return holds_entry(journal, index, term)
@@ -325,7 +336,7 @@ def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
     return index
 
 
-def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_index: int, events: RaftEventLog) -> int:
+def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, events: RaftEventLog) -> int:
     """Append the entries that the log lacks, and truncate it only where a term differs (Raft paper figure 2).
 
     Return the index of the last of these entries that is now in the log. A full disk may leave some out.
@@ -335,11 +346,7 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_inde
         if entry.index != matched + 1:
             raise ProtocolError(f"entry {entry.index} follows entry {matched} in one message")
         if entry.index <= journal.last_index and is_conflict(journal, entry):
-            if entry.index <= commit_index:
-                raise EngineStoppedError(
-                    f"entry {entry.index} of term {journal.term_at(entry.index)} is committed here, "
-                    f"and the leader has it with term {entry.term}"
-                )
+            assert entry.index > journal.committed_index, f"entry {entry.index} is committed, and would be replaced"
             first, last, term = entry.index, journal.last_index, journal.last_term
             log.truncate_from(entry.index)
             which = f"entry {first:,}" if first == last else f"entries {first:,} to {last:,}"

@@ -198,6 +198,7 @@ class StatusReporter:
             is_synchronous=bool(machine.synchronous_term if machine.epoch.is_open else machine.origin_synchronous_term),
             synchronous_waits_for_upgrade=self._lifecycle.mode.waits_for_upgrade,
             history=self._replica.fetcher.info,
+            fork=raft.fork,
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

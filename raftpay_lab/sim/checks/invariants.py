@@ -343,6 +343,8 @@ class RaftInvariants:
         """
         raft = process.raft
         self.incarnations[process.name] = process.hard_state.incarnation
+        if raft._engine.forks.peers:
+            raise self.trace.violated("the log does not fork", raft.fork)
         standing = raft.standing
         if standing == process.standing_seen:
             return standing

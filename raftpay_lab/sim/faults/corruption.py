@@ -13,6 +13,8 @@ from collections.abc import Callable, Sized
 from typing import Final
 
 from raftpay.storage.disk import SECTOR_BYTES
+from raftpay.storage.hard_state import HARD_STATE_NAME
+from raftpay.storage.superblock_mirror import MIRROR_NAME
 from raftpay.storage.table_files import TABLES_FOLDER
 from raftpay_lab.sim.trace import SimTrace
 from raftpay_lab.sim.world.node import SimNode
@@ -131,7 +133,7 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     folder = rng.choice(["journal", "journal", "snapshots", "snapshots", "index", "archive", ""])
     if folder in ("snapshots", "index") and disk.list(TABLES_FOLDER) and rng.random() < 0.5:
         folder = TABLES_FOLDER
-    names = [f"{folder}/{name}" for name in disk.list(folder)] if folder else ["hard_state"]
+    names = [f"{folder}/{name}" for name in disk.list(folder)] if folder else [HARD_STATE_NAME, MIRROR_NAME]
     names = [name for name in names if disk.exists(name) and disk.open(name).size() > 0]
     if not names:
         return None

@@ -1,0 +1,107 @@
+"""The outline of a log: where each of its latest terms begins. Two outlines show whether their logs have forked.
+
+Raft compares logs by the index and term of one entry. That fails after a whole disk was rolled back, in two ways:
+- The entry at which the logs differ may be compacted away. So snapshots carry the outline.
+- A term that was forgotten may get a second leader. So the outline has the crc of each term's first command, which
+  contains its time.
+"""
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+from crc32c import crc32c
+from msgspec.structs import replace
+
+from raftpay.raft.messages import LogOutline, TermStart
+from raftpay.storage.entry_types import REGULAR
+from raftpay.storage.journal import Journal
+from raftpay.storage.snapshots import SnapshotInfo
+
+# An outline has at most this many terms, so that it fits into a hello.
+TERMS_MAX: Final = 100
+_decoder: Final = msgspec.msgpack.Decoder(list[TermStart])
+
+
+class TermStarts:
+    """Tracks where the terms of one node's log begin. It starts with those of `snapshot`."""
+
+    def __init__(self, snapshot: SnapshotInfo | None) -> None:
+        self._snapshot_index = 1 if snapshot is None else snapshot.index
+        if snapshot is not None and snapshot.header.term_starts:
+            self._starts = _decoder.decode(snapshot.header.term_starts)
+        else:
+            # Nothing is known of the entries before, as after a restore or with a snapshot of an earlier release.
+            term = 0 if snapshot is None else snapshot.term
+            self._starts = [TermStart(term, self._snapshot_index, command_index=self._snapshot_index)]
+
+    def read(self, journal: Journal) -> None:
+        """Add the journal's entries after the snapshot. Only the first few of each term are read."""
+        index = max(self._snapshot_index + 1, journal.first_index)
+        while index <= journal.last_index:
+            entry = journal.entry(index)
+            self.append(index, entry.term, entry.payload)
+            index += 1
+            if self._starts[-1].command_index:
+                index = bisect_right(range(journal.last_index + 1), entry.term, lo=index, key=journal.term_at)
+
+    def append(self, index: int, term: int, payload: bytes) -> None:
+        last = self._starts[-1]
+        if term != last.term and index > last.first_index:
+            last = TermStart(term, index)
+            self._starts.append(last)
+        if not last.command_index and payload[:1] == REGULAR:
+            self._starts[-1] = replace(last, command_index=index, command_crc=crc32c(payload))
+
+    def truncate_from(self, index: int) -> None:
+        self._starts = self._up_to(index - 1)
+
+    def encode_up_to(self, index: int) -> bytes:
+        """Return the starts for a snapshot of entry `index`."""
+        return msgspec.msgpack.encode(self._up_to(index)[-TERMS_MAX:])
+
+    def latest(self) -> tuple[TermStart, ...]:
+        return tuple(self._starts[-TERMS_MAX:])
+
+    def _up_to(self, index: int) -> list[TermStart]:
+        starts = [start for start in self._starts if start.first_index <= index]
+        if starts[-1].command_index > index:
+            starts[-1] = TermStart(starts[-1].term, starts[-1].first_index)
+        return starts
+
+
+def term_in(outline: LogOutline, index: int) -> int:
+    """Return the term of an entry up to the outline's last, or 0 if the outline does not reach back to it."""
+    place = bisect_right(outline.starts, index, key=attrgetter("first_index"))
+    return outline.starts[place - 1].term if place else 0
+
+
+def shared_indexes(one: LogOutline, other: LogOutline) -> range:
+    """Return the indexes of which both outlines know the term."""
+    first = max(one.starts[0].first_index, other.starts[0].first_index)
+    return range(first, min(one.last_index, other.last_index) + 1)
+
+
+def try_find_fork(one: LogOutline, other: LogOutline) -> int | None:
+    """Return an index from which two logs differ in a way that Raft rules out, or None if they show none."""
+    shared = shared_indexes(one, other)
+    changes = sorted(start.first_index for start in (*one.starts, *other.starts) if start.first_index in shared)
+    conflict = next((index for index in changes if term_in(one, index) != term_in(other, index)), None)
+    if conflict is not None and (_contradicts(one, other, conflict) or _contradicts(other, one, conflict)):
+        return conflict
+    own = {start.term: start for start in one.starts if start.command_crc}
+    for start in other.starts:
+        if start.command_crc and own.get(start.term, start) != start:
+            return min(start.command_index, own[start.term].command_index)  # This term has had two leaders.
+    return None
+
+
+def _contradicts(log: LogOutline, witness: LogOutline, conflict: int) -> bool:
+    """Return whether `log` cannot have another entry than `witness` at the index `conflict`.
+
+    An ordinary conflict is the uncommitted end of a deposed leader's log. That leader's term is then older than the
+    term in which the witness committed its own entry (Raft paper 5.4).
+    """
+    is_deposed_leaders = conflict > log.committed_index and log.starts[-1].term < witness.term
+    return conflict <= witness.committed_index and not is_deposed_leaders
